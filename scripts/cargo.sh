@@ -15,7 +15,7 @@ source "$(dirname "$0")/lib.sh"
 version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
 compiled=$tools/rocksdb-$version-zstd-${CARGO_BUILD_TARGET:-source}
 
-# bindgen reads RocksDB's header with libclang. If it is missing, install the PyPI wheel, which needs no root access.
+# Finds libclang, which bindgen needs to read RocksDB's header. If libclang is missing, installs it from PyPI.
 find_libclang() {
   local file
   for file in "$tools"/libclang/clang/native/libclang.so /usr/lib/llvm*/lib/libclang.so* /usr/lib*/libclang.so*; do
@@ -34,8 +34,8 @@ find_rocksdb() {
   elif pkg-config --exact-version="$version" rocksdb 2>/dev/null; then
     pkg-config --variable=libdir rocksdb
   else
-    # Skip conda-forge if the path contains a space, because the linker flag below cannot contain one. Also skip it if
-    # an earlier run has already compiled RocksDB from source.
+    # Install RocksDB from conda-forge. Skip the installation if an earlier run has compiled RocksDB, or if $tools
+    # contains a space (linker flags are split at spaces).
     [[ $tools != *" "* ]] && { [ -e "$tools/rocksdb/installed" ] || [ ! -e "$compiled/librocksdb.a" ]; } &&
       conda_install rocksdb "rocksdb=$version=*_default" && echo "$tools/rocksdb/lib"
   fi
@@ -62,8 +62,8 @@ export LIBCLANG_PATH BINDGEN_EXTRA_CLANG_ARGS
 
 if [[ ${TALLYKEEP_ROCKSDB:-} != source && ! " $* " =~ \ (--release|-r|--profile[\ =]release)\  ]] &&
   directory=$(find_rocksdb); then
-  # Add an rpath, so that the program finds the shared library at run time. Prefer CARGO_TARGET_<host>_RUSTFLAGS, which
-  # extends the flags in cargo's configuration, because RUSTFLAGS would replace them.
+  # Add an rpath, so that the program finds the shared library at run time. If RUSTFLAGS is set, cargo ignores the
+  # per-target variable, so the flag must go into RUSTFLAGS.
   flags=CARGO_TARGET_$(rustc --print host-tuple | tr a-z- A-Z_)_RUSTFLAGS
   [ -z "${RUSTFLAGS+set}" ] || flags=RUSTFLAGS
   export ROCKSDB_LIB_DIR=$directory "$flags=${!flags:-} -Clink-arg=-Wl,-rpath,$directory"

@@ -2,8 +2,8 @@
 #
 # Manages a local cluster, with one process for each cluster/node<N>.toml. See `help`.
 #
-# The data directory contains node<N>/, node<N>.log and node<N>.pid. After `start --tls` it also contains certs/, and copies of the
-# configurations that use them.
+# The data directory contains node<N>/, node<N>.log and node<N>.pid. `start --tls` adds certs/, and a copy of each
+# node<N>.toml with TLS enabled.
 
 caller=$0
 source "$(dirname "$0")/lib.sh"
@@ -74,9 +74,8 @@ process() {
   sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | awk -v boot="$(</proc/sys/kernel/random/boot_id)" '{ print $1, $20 "@" boot }'
 }
 
-# Succeeds if node $1 is running, and sets `pid` and `state`. The process must have the start time recorded in the pid
-# file, because an unrelated process may have reused the pid. A zombie counts as stopped, because a container without an
-# init process never reaps it.
+# Succeeds if node $1 is running, and sets `pid` and `state`. Comparing start times guards against a reused pid. A
+# zombie process counts as stopped.
 runs() {
   local started now
   [ -r "$data/node$1.pid" ] && read -r pid started <"$data/node$1.pid" && read -r state now < <(process "$pid") &&
@@ -100,7 +99,7 @@ make_credentials() {
   say "Made certificates and an operator's token in $certs"
 }
 
-# Starts node $1 in a session of its own.
+# Starts node $1 in the background, detached from the terminal.
 spawn() {
   local config=cluster/node$1.toml pair threads
   if secured; then
@@ -187,7 +186,7 @@ stop() {
   say "Stopped: ${running[*]:-no node was running}"
 }
 
-# Sends the signal $1 to the selected node, waits for the condition $2, and reports $3.
+# Sends the signal $1 to the selected node, waits until the function $2 succeeds, and prints the message $3.
 send() {
   [ -n "$one" ] || misuse "$command needs the number of a node"
   signal "$one" "$1" || fail "node $one is not running"

@@ -28,8 +28,8 @@ not_checked() { echo "NOT CHECKED: $*" | tee -a "${NOT_CHECKED:-/dev/null}"; }
 need_program() {
   if [ -z "${TALLYKEEP_BIN:-}" ]; then
     local targets=(--bin tallykeep)
-    # Also build an example, which makes cargo enable the same dependency features as for tests. A later test build can
-    # then reuse every compiled library. Release builds skip this, because they must not include test features.
+    # Building an example makes cargo include the dev-dependencies, so a later test build can reuse the compiled
+    # libraries.
     [ "$1" = release ] || targets+=(--example start)
     scripts/cargo.sh build --locked --profile "$1" "${targets[@]}"
     TALLYKEEP_BIN=$target/${1/#dev/debug}/tallykeep
@@ -48,7 +48,7 @@ keep_temporary_files_in_memory() {
   fi
 }
 
-# Installs conda-forge's packages $2... into $tools/$1, once. Fails without micromamba, mamba or conda.
+# Installs the conda-forge packages $2... into $tools/$1 if they are missing. Needs micromamba, mamba or conda.
 conda_install() {
   local folder=$tools/$1 conda
   shift
@@ -60,7 +60,7 @@ conda_install() {
     echo "$*" >"$folder/installed"
 }
 
-# Makes the folder $1 a virtual environment with exactly the packages of the requirements file $2, once.
+# Creates a virtual environment in the folder $1 from the requirements file $2. Reuses an up-to-date environment.
 python_install() {
   local wanted
   python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "Python 3.11 or later is needed"
@@ -73,13 +73,13 @@ python_install() {
   echo "$wanted" >"$1/installed"
 }
 
-# Installs the locked packages of the folder $1, without running their scripts, and builds it.
+# Installs the dependencies of the npm project in the folder $1, skipping install scripts. Then builds the project.
 npm_install() {
   have npm || fail "Node 20.10 or later is needed: https://nodejs.org"
   (cd "$1" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error && npm run --silent --if-present build)
 }
 
-# Unpacks Debian's packages $2... into $tools/$1, once. No service is started.
+# Downloads the Debian packages $2... and extracts their files into $tools/$1. Does nothing if that folder exists.
 debian_unpack() (
   folder=$tools/$1
   [ ! -d "$folder" ] || exit 0
@@ -89,11 +89,12 @@ debian_unpack() (
   mv "$folder.partial" "$folder"
 )
 
-# Prints the path of a program: the one on the PATH, or else /$2 of Debian's package $1.
+# Prints the path of a program. If the program is not on the PATH, extracts it from the Debian package $1. $2 is the
+# program's path inside the package.
 debian_program() { type -P "${2##*/}" || { debian_unpack "$1" "$1" && echo "$tools/$1/$2"; }; }
 
-# Installs version $2 of the crate $1, and puts it on the PATH. It uses a debug build, because the tool runs too briefly
-# to repay the compile time of an optimised build.
+# Installs version $2 of the crate $1, and puts its program on the PATH. Builds in debug mode, because optimising would
+# take more time than it saves.
 cargo_install() {
   cargo install "$1" --version "$2" --locked --quiet --debug --root "$tools" --target-dir "$tools/build"
   PATH=$tools/bin:$PATH

@@ -46,8 +46,8 @@ make_deb() {
   cargo-deb "${options[@]}"
 }
 
-# The package `tallykeep` contains only a launcher. As with esbuild and workerd, the program is in a separate package for
-# each platform, so that npm downloads only the one that it needs.
+# Builds two npm packages: `tallykeep` contains a launcher, and `tallykeep-<platform>` contains the program. This split
+# lets npm download only the program for the user's platform.
 make_npm() {
   local platform directory=$out/npm
   have npm || fail "npm is needed: https://nodejs.org"
@@ -75,8 +75,8 @@ END
   done
 }
 
-# Builds an image that contains the program and its shared libraries, but no shell or package manager. The Helm chart also
-# needs sleep, and its restore procedure needs rm and tar (for `kubectl cp`).
+# Builds an image that contains the program and its shared libraries, but no shell or package manager. The image also
+# includes `sleep` for the Helm chart, and `rm` and `tar` for restoring a backup with `kubectl cp`.
 make_image() {
   local umoci library image=$out/image root=$out/root name=tallykeep:$version
   umoci=$(debian_program umoci usr/bin/umoci) || fail "umoci is needed (Debian: umoci)"

@@ -7,11 +7,11 @@
 
 source "$(dirname "$0")/lib.sh"
 
-# The tests start many Python processes, which share compiled modules here instead of in the source tree.
+# Keep Python's bytecode cache out of the source tree.
 export PYTHONPYCACHEPREFIX=$target/pycache
-# Runs one test file per core, each with its own cluster. To debug a test, pass `-n 0`.
+# These pytest options run test files in parallel, each with its own cluster. To debug a test, pass `-n 0`.
 parallel=(--numprocesses auto --maxprocesses 6 --dist loadfile)
-# A command that runs pytest in namespaces of its own, if a suite needs them.
+# An optional wrapper command for pytest. Some suites set it to `unshare`, to run in their own Linux namespaces.
 isolated=()
 
 # Runs tests/e2e/$1 in the virtual environment target/$1.
@@ -29,7 +29,7 @@ install_python_client() {
   "$python" -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --force-reinstall clients/python
 }
 
-# Puts the program $1 on the PATH, from conda-forge's package $2 if the system lacks it.
+# Ensures that the program $1 is on the PATH. If the program is missing, installs the conda-forge package $2.
 need() {
   have "$1" || conda_install "$1" "$2" || fail "$1 is needed, or micromamba to install it"
   PATH=$PATH:$tools/$1/bin

@@ -11,7 +11,7 @@
 
 source "$(dirname "$0")/lib.sh"
 
-# The short run compiles only these test programs, and skips these modules in them.
+# Without arguments, the script builds only `short_programs`, and skips the tests in `long_modules`.
 short_programs=(--lib --bins --test cluster --test offline --test verify)
 long_modules=(operations resilience audit::alterations audit::witnesses join::model)
 left_out="Left out: the simulation, the model checks of joining, malformed input, the Rust client's integration tests, and

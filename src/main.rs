@@ -299,7 +299,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns all commands below `parent`, with their paths, such as `tallykeep policy put`.
+    /// Lists the subcommands of `parent` recursively. Each is paired with its full name, such as
+    /// `tallykeep policy put`.
     fn list_commands(parent: &clap::Command, path: &str) -> Vec<(String, clap::Command)> {
         let mut commands = Vec::new();
         for command in parent.get_subcommands() {

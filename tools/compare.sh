@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 #
-# Builds tallykeep, installs the systems to compare it with under `target`, and runs the benchmarks. See --help.
+# Builds tallykeep, installs the competing systems in target/, and runs the benchmarks. See --help.
 
 source "$(dirname "$0")/../scripts/lib.sh"
 
@@ -16,8 +16,7 @@ conda_install bench valkey-server=9.1.0 etcd=3.4.16 postgresql=18.6 wrk=4.2.0 ||
   fail "cannot install Valkey, etcd, PostgreSQL and wrk with micromamba"
 PATH=$tools/bench/bin:$PATH
 
-# Install our client libraries for the benchmark applications as a user would. The JavaScript client's development
-# dependencies also provide workerd.
+# Install our client libraries as a user would. `npm_install` also installs workerd, one of the competing systems.
 npm_install clients/js >&2
 rm -rf "$output/node"
 mkdir -p "$output/node"

@@ -113,8 +113,7 @@ mod tests {
     const OWN: (u128, u64) = (7, 1);
 
     /// A temporary backup directory. Each backup is a tar file that refers to data files in
-    /// `files/`, which several backups may share. The tests identify both kinds of file by their
-    /// creation time.
+    /// `files/`. Backups may share data files. The tests identify each file by its creation time.
     struct BackupDirectory {
         dir: TempDir,
         backups: Backups,
@@ -145,8 +144,8 @@ mod tests {
             self.dir.path().join("files").join(copy_name(time_ms))
         }
 
-        /// Writes a backup and one shared data file, both created at `time_ms`. The backup refers
-        /// to that data file and to the data file created at `shared_ms`.
+        /// Writes a backup and its data file, both named after `time_ms`. The backup also refers to
+        /// the data file named after `shared_ms`.
         fn write(&self, time_ms: u64, shared_ms: u64, format: u32) {
             let files = [time_ms, shared_ms].map(|time_ms| {
                 json!({"name": "a.sst", "bytes": 4, "shared": {"name": copy_name(time_ms), "sha256": ""}})

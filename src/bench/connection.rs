@@ -196,8 +196,8 @@ mod tests {
         }
     }
 
-    /// Connects to a fake node that sends one of `responses` per request, in the given chunks, and then closes the
-    /// connection.
+    /// Connects to a fake node that answers each request with the next item of `responses`. Each
+    /// item is a list of chunks to write. The node closes the connection after the last response.
     async fn connect_to_fake_node(responses: &'static [&'static [&'static str]]) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -452,8 +452,8 @@ mod tests {
 
     #[test]
     fn a_ratelimits_section_adds_a_default_binding_only_for_a_class_without_a_binding() {
-        // `EXAMPLE` has no top-level `name`, which is needed to create a default binding. It is
-        // still accepted, because it already binds both `RateLimiter` and `AuditLogger`.
+        // Both files already bind `RateLimiter` and `AuditLogger`, so adding `RATELIMITS` must not
+        // change their bindings.
         for text in [own(MIGRATIONS), EXAMPLE.to_owned()] {
             assert_eq!(keys(&format!("{text}{RATELIMITS}"), None), keys(&text, None));
         }

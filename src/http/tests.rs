@@ -37,7 +37,7 @@ pub(super) async fn text(response: Response) -> String {
     String::from_utf8(bytes.into()).unwrap()
 }
 
-/// Starts one node of a three-node cluster whose peers are down.
+/// Starts one node of a three-node cluster. The other two nodes are unreachable.
 pub(super) async fn isolated_node(dir: &Path) -> Node {
     let address = |port: u16| NodeAddress {
         http: format!("127.0.0.1:{port}"),
@@ -145,8 +145,8 @@ async fn a_path_without_a_route_is_404() {
     }
     let export = send_request(Method::GET, "/do/RATE_LIMITER/name/a/export", "").await;
     assert_problem(export, 404, "not_found").await;
-    // If the binding does not exist or its class lacks the endpoint, a request with the wrong
-    // method also gets 404 rather than 405.
+    // These paths name an unknown binding, or an endpoint of the wrong class, such as `/log` on a
+    // rate limiter. The status must be 404 rather than 405, even though the method is also wrong.
     for (method, path) in [
         (Method::GET, "/do/RATE_LIMITER/name/a/log"),
         (Method::GET, "/do/RATE_LIMITER/name/a/log/batch"),
@@ -199,8 +199,8 @@ async fn routes_reject_unknown_repeated_empty_and_undecodable_query_parameters()
             let (path, _) = route.paths().remove(0);
             let operation = &document["paths"][&path][route.method.as_str().to_lowercase()];
             let mut parameters = operation["parameters"].as_array().unwrap().clone();
-            // Test only the query parameters that the handler parses. On routes that address an
-            // object, the router parses the `binding` parameter, so skip it there.
+            // Keep only the query parameters that the handler parses. If the route addresses an
+            // object, drop `binding`, because the router parses that parameter.
             let has_own_binding = route.object_class().is_none();
             parameters
                 .retain(|it| it["in"] == "query" && (has_own_binding || it["name"] != "binding"));
@@ -216,8 +216,8 @@ async fn routes_reject_unknown_repeated_empty_and_undecodable_query_parameters()
                     schema["type"].is_string() && !schema.to_string().contains("null"),
                     "{path} {parameter}"
                 );
-                // Array parameters, such as export filters, are exempt because they may be repeated
-                // and need not be UTF-8.
+                // Skip the remaining assertions for array parameters, such as export filters. These
+                // parameters may be repeated, and need not be UTF-8.
                 if schema["type"] == "array" {
                     continue;
                 }

@@ -595,8 +595,8 @@ mod tests {
         let later = started(2, 8);
         node.accept_hello(&earlier.build_hello(1)).unwrap();
         node.accept_hello(&later.build_hello(1)).unwrap();
-        // An open connection from the earlier process does not prove that the process is still
-        // running, so it only counts as possibly alive until a timeout.
+        // The node cannot tell whether the earlier process has exited. It must assume that the
+        // process may be alive until `CALL_INTERVAL_MAX` has passed.
         node.record_replaced_process(&earlier.build_hello(1), false);
         assert!(node.may_have_old_process(2) && node.replaced_start_count(2).is_none());
         tokio::time::sleep(CALL_INTERVAL_MAX).await;

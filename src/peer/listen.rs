@@ -282,7 +282,8 @@ mod tests {
         }
     }
 
-    /// Starts node 1. Returns its identity, and a function that connects to it from an address.
+    /// Starts node 1. Returns its identity, and a function that connects to the node from a given
+    /// source IP address.
     fn start() -> (Identity, impl Fn(&str) -> Client + Clone) {
         let identity = Identity::new("c", 1, None);
         let mut router = Router::default();
@@ -333,7 +334,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_of_idle_connections_does_not_block_a_peer() {
-        // Each case has the peer's address, its handshake time, and whether the idle connections send a hello.
+        // The real peer connects from `address` and waits `handshake_ms` before its hello. If
+        // `do_greet` is true, the idle connections send a hello too.
         for (address, handshake_ms, do_greet) in
             [("10.0.0.2", 500, false), ("10.0.0.2", 500, true), ("2001:db8::1", 20, false)]
         {

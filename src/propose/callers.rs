@@ -139,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the callers of one proposal, with the given timeouts in seconds, and a receiver for
+    /// Creates one caller for each timeout in `seconds`. Returns the callers, and a receiver for
     /// each caller's result.
     fn group(seconds: &[u64]) -> (Callers, Vec<oneshot::Receiver<Result<Outcome>>>) {
         let since = Instant::now();

@@ -99,7 +99,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the send times, in ms, of `count` one-byte proposals that each take `latency_ms` to complete.
+    /// Sends `count` one-byte proposals that each take `latency_ms` to complete. Returns the time
+    /// at which each was sent, in ms.
     async fn sent_ms(round_trip: Duration, latency_ms: u64, count: usize) -> Vec<u128> {
         sent_within(100, round_trip, latency_ms, count).await
     }

@@ -36,7 +36,7 @@ fn model(log: &Log, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
     found
 }
 
-/// Returns the entries of all pages of a query. Calls `between` before each further page.
+/// Runs a query page by page, and returns all entries. Calls `between` between pages.
 fn pages(
     log: &mut Log,
     scope: &Scope,
@@ -81,9 +81,8 @@ fn logs() -> impl Strategy<Value = Log> {
         texts(&[None, Some("u1"), Some("u2")]),
         texts(&[None, Some(""), Some("::1")]),
     );
-    // Full blocks of entries are packed into one row, while a shard's partly expired first block
-    // and incomplete last block are not. Make some shards span three blocks, so that queries read
-    // both layouts.
+    // Make some shards large enough to fill whole blocks of entries. Full and partial blocks are
+    // stored differently, and queries must read both.
     let entries = prop_oneof![5 => prop::collection::vec(entry.clone(), 0..100), 1 => prop::collection::vec(entry, 500..560)];
     let shard = (entries, 0u64..40);
     prop::collection::vec(shard, 3).prop_map(|shards| {
@@ -322,9 +321,9 @@ fn paging_returns_the_remaining_entries_if_some_expire_between_pages() {
         log.expire(0, 10);
         let rest = next_page(&log, &filter, 100, &first.cursor);
         let left = model(&log, None, &filter);
-        // The ten oldest entries have expired. In ascending order, they include the four entries of
-        // the first page. In descending order, the first page's entries still exist, and must not
-        // be returned again.
+        // The second page must skip the remaining entries that the first page returned. There are
+        // four in descending order, and none in ascending order, where the whole first page has
+        // expired.
         assert_eq!(rest.entries, left[already_read..]);
         assert_eq!(rest.cursor, None);
     }
@@ -468,9 +467,8 @@ proptest! {
     /// depend on the JSON parser under test.
     #[test]
     fn a_search_by_value_finds_every_matching_entry(entries in prop::collection::vec(fields(values()), 1..8), expired in 0u64..3) {
-        // The index selects whole blocks of entries, so an entry that it misses could still be
-        // found through a match in the same block. Add filler entries to spread the test entries
-        // over different blocks.
+        // Add filler entries to spread the test entries over different blocks. A search reads whole
+        // blocks, so it could find an unindexed entry by accident if a neighbor also matched.
         let mut log = Log::default();
         let mut found_by = BTreeMap::<_, Vec<Vec<u8>>>::new();
         for (json, scalars) in &entries {
@@ -494,7 +492,7 @@ proptest! {
     }
 }
 
-/// Returns a log that fills two index segments. Each entry has a unique order id, and every
+/// Returns a log that spans two index segments. Each entry has a unique order id, and every
 /// hundredth entry is too large to be packed with others.
 fn orders() -> Log {
     let mut log = Log::default();
@@ -530,7 +528,8 @@ fn a_search_for_a_rare_value_reads_far_fewer_rows_than_a_scan() {
     let scan =
         rows_read(&log, &Filter { contains: Some("absent".to_owned()), ..Filter::default() }, 0);
     assert!(rows_read(&log, &filter, wanted.len()) < scan / 5);
-    // Every entry has the value 300 in another field, which must not force a full scan.
+    // Every entry has a `shop.id` of 300. A search for an `order.id` of 300 must still avoid a full
+    // scan.
     assert!(rows_read(&log, &search("order.id", "300"), 1) < scan / 10);
     for order in [Order::Asc, Order::Desc] {
         let filter = Filter { order, ..filter.clone() };

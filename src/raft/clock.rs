@@ -370,7 +370,8 @@ mod tests {
         Timekeeper { steady, is_known: true, ..Timekeeper::default() }
     }
 
-    /// Returns the drift from true time after `seconds`, if the wall clocks are off by `offset_ms(second)`.
+    /// Simulates `seconds` seconds in which the wall clock is off by `offset_ms(second)`. Returns
+    /// how far the timekeeper ends up ahead of the true time.
     fn drift_ms(seconds: u64, offset_ms: impl Fn(i64) -> i64) -> i64 {
         let mut keeper = synchronized_keeper();
         for second in 0..seconds {
@@ -402,9 +403,8 @@ mod tests {
         assert_eq!((keeper.is_known, keeper.steady_ms()), (false, NOW_MS + 600_000));
     }
 
-    /// When the cluster's clock is set after an outage, its steady (monotonic) time does not
-    /// include the outage. A peer that kept running has counted the outage, so its steady time is
-    /// too high until it applies the adjustment.
+    /// `moves` counts the clock adjustments that a node has applied. This node has applied one, so
+    /// it must ignore the time of a peer that has applied none.
     #[test]
     fn peer_times_from_before_a_clock_adjustment_are_ignored() {
         let mut progress = Progress { steady_ms: NOW_MS - HOUR_MS, ..Progress::default() };
@@ -422,7 +422,7 @@ mod tests {
         assert_eq!((keeper.is_known, keeper.steady_ms()), (true, NOW_MS - 7));
     }
 
-    /// The leader of Raft term 4 proposes a batch that sets the clock, and the batch takes three
+    /// This node leads Raft term 4 and proposes a batch that sets the clock. The batch takes three
     /// seconds to commit. If the node is still the leader, it must add those seconds itself. If a
     /// new leader took over in term 5, that leader's timestamps already include them.
     #[test]

@@ -104,8 +104,8 @@ mod tests {
 
     use super::*;
 
-    /// This case matters because a node that is catching up applies large batches on a thread
-    /// without a Tokio runtime.
+    /// This case occurs in production: a node that is catching up applies large batches outside the
+    /// Tokio runtime.
     #[test]
     fn run_in_place_works_on_a_thread_without_a_runtime() {
         assert_eq!(run_and_join("test", || run_in_place(|| 7)), 7);

@@ -24,7 +24,7 @@ fn ca(name: &str) -> Issuer {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// Returns the parameters of a certificate for `names` that is valid for both clients and servers.
+/// Returns certificate parameters for `names`. They allow both client and server authentication.
 fn params(names: &[&str]) -> CertificateParams {
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
     let mut params = CertificateParams::new(names).unwrap();
@@ -33,7 +33,8 @@ fn params(names: &[&str]) -> CertificateParams {
     params
 }
 
-/// Writes a certificate signed by `ca`, its key, and the CAs to trust.
+/// Writes three files to `dir`: a certificate signed by `ca`, the certificate's private key, and
+/// the `trusted` CAs.
 fn write(dir: &Path, params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]) -> Files {
     let key = KeyPair::generate().unwrap();
     let certificate = params.signed_by(&key, ca).unwrap();
@@ -50,15 +51,16 @@ fn write(dir: &Path, params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]
     files
 }
 
-/// Returns the TLS configuration of node `id` in cluster `test`, which trusts `ca` and has a certificate from it.
+/// Returns the TLS configuration of node `id` in cluster `test`. The node trusts `ca`, and its
+/// certificate is signed by `ca`.
 fn node(id: u64, ca: &Issuer) -> PeerTls {
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params(&[&node_dns_name("test", id)]), ca, &[ca]);
     PeerTls::load(files, "test", id).unwrap().0
 }
 
-/// Connects `caller` to `called`, which it expects to be node 2. Returns the handshake results of
-/// both nodes.
+/// Runs a TLS handshake in which `caller` expects to reach node 2. Returns the result for `called`,
+/// and then the result for `caller`.
 async fn handshake(
     caller: &PeerTls,
     called: &PeerTls,
@@ -117,7 +119,8 @@ async fn a_certificate_from_another_ca_is_rejected_by_both_client_and_server() {
     assert!(connected.is_err());
 }
 
-/// Returns the error with which node 1 of cluster `test` rejects this certificate at startup.
+/// Creates a certificate from `params` and loads it as node 1 of cluster `test`. Asserts that
+/// loading fails, and returns the error message.
 fn load_error(params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let files = write(dir.path(), params, ca, trusted);

@@ -133,7 +133,7 @@ mod tests {
             (format!("00-{TRACE}-{SPAN}-01"), true),
             (format!("00-{TRACE}-{SPAN}-00"), false),
             (format!("00-{TRACE}-{SPAN}-03"), true),
-            // For a later version of the format, only the known fields are parsed.
+            // Versions above 00 are accepted, and their extra fields are ignored.
             (format!("cc-{TRACE}-{SPAN}-01"), true),
             (format!("01-{TRACE}-{SPAN}-01-what-comes"), true),
             (format!("01-{TRACE}-{SPAN}-01-"), true),
@@ -186,7 +186,8 @@ mod tests {
             let digits = String::from_utf8(id.to_hex().to_vec()).unwrap();
             assert_eq!(digits, id.to_string());
         }
-        // The count is binomial, and the tolerance of 300 is six standard deviations.
+        // About 5,000 ids should fall in the lower half of the range. The tolerance of 300 is six
+        // standard deviations.
         assert!((4_700..5_300).contains(&low_halves), "{low_halves}");
     }
 }

@@ -17,7 +17,7 @@ use tallykeep_tls::Trust;
 use super::*;
 use crate::bounds::{SPAN_CHILDREN_MAX, SPANS_QUEUE_MAX, SPANS_RETRY_AFTER_MAX};
 
-/// A collector's response: a status, `Retry-After` if it is not empty, and a body.
+/// A collector's response: the status, the `Retry-After` header (empty to omit it), and the body.
 type CannedResponse = (StatusCode, &'static str, &'static str);
 
 #[derive(Default)]
@@ -46,7 +46,8 @@ async fn handle_export(
     (status, headers, body)
 }
 
-/// Starts a collector that sends these responses, and returns it with its URL.
+/// Starts a fake collector that replies with `responses` in order. Returns the collector and its
+/// URL.
 async fn collector(responses: &[CannedResponse]) -> (Arc<Collector>, String) {
     let collector = Arc::new(Collector::default());
     collector.responses.lock().unwrap().extend(responses.iter().rev());
@@ -182,7 +183,7 @@ async fn sampling_follows_the_parent_span_or_else_the_configured_ratio() {
         begun.count()
     };
     assert_eq!((share(&all), share(&none)), (10_000, 0));
-    // The tolerance of 300 is about seven standard deviations.
+    // About 2,500 spans should be sampled. The tolerance of 300 is about seven standard deviations.
     assert!((2_200..2_800).contains(&share(&some)));
 }
 
@@ -225,7 +226,8 @@ async fn only_retryable_span_export_failures_are_retried() {
     let running = tokio::spawn(exporter.run());
     let [exported, failed] = ["exported", "failed"].map(spans);
     let is_received = |count| collector.received.lock().unwrap().len() == count;
-    // The first batch is retried and then rejected. The second one is accepted, except for one span.
+    // The first batch gets a 503, is retried, and fails with a 400. The second batch gets a 200
+    // that reports one rejected span, and is not retried.
     for (received, lost) in [(2, 1), (3, 2)] {
         tracer.end_span(tracer.start_span(None, None).unwrap(), request(200));
         let is_done = || is_received(received) && spans("failed") >= failed + lost;
@@ -251,7 +253,7 @@ async fn the_span_exporter_honours_retry_after() {
     let received = || collector.received.lock().unwrap().len();
 
     // The first `Retry-After` (1 s) is longer than the normal backoff, so it delays the retry. The
-    // second (300 s) is longer than the exporter retries a batch, so the batch fails.
+    // second (300 s) exceeds the exporter's time limit for retries, so the batch fails.
     end();
     wait_until("the first batch fails", || received() == 2 && spans("failed") > failed).await;
     {

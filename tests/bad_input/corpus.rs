@@ -1,4 +1,4 @@
-//! Reads the fuzz corpus, and runs a target over it and over its mutations.
+//! Runs a fuzz target on the inputs in its corpus, and on random mutations of those inputs.
 
 use std::fmt::Write;
 use std::fs;

@@ -87,7 +87,8 @@ fn list_files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Returns a copy of the data directory with one to three changes in one file, and a description of the changes.
+/// Copies the data directory and corrupts one file in one to three places. Returns the copy and a
+/// description of the damage.
 fn corrupt_copy(random: &mut StdRng) -> (TempDir, String) {
     let dir = TempDir::new().unwrap();
     let source = DATA.path();
@@ -121,7 +122,7 @@ fn corrupt_copy(random: &mut StdRng) -> (TempDir, String) {
     (dir, format!("{name} changed at {offsets}"))
 }
 
-/// Reads the whole log. Unless that returns an error, asserts that nothing was lost or altered.
+/// Reads the whole Raft log. If the read succeeds, asserts that nothing was lost or altered.
 fn read_log(dir: &Path, context: &str) -> io::Result<()> {
     let flushed = Flushed::default();
     flushed.advance_to(ENTRIES);
@@ -138,7 +139,7 @@ fn read_log(dir: &Path, context: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the whole state. Unless that returns an error, asserts that the rows match the applied index.
+/// Reads the whole state. If the read succeeds, asserts that the rows match the applied index.
 fn read_state(dir: &Path, context: &str) -> io::Result<()> {
     let state = StateStore::open(&dir.join("state"), OPTIONS)?;
     let position = state.position();
@@ -159,7 +160,8 @@ fn read_state(dir: &Path, context: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the snapshots. Unless that returns an error, asserts that the snapshot is either intact or absent.
+/// Opens the snapshot store. If that succeeds and a snapshot exists, checks the snapshot's metadata
+/// and manifest.
 fn read_snapshots(dir: &Path, context: &str) -> io::Result<()> {
     if let Some(snapshot) = Snapshots::open(dir)?.newest() {
         assert_eq!(snapshot.meta(), b"of this test", "{context}");

@@ -17,13 +17,13 @@ use proptest::test_runner::RngSeed;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-/// Returns an independent generator for each of `count` test cases, so that a case can be reproduced without those before it.
+/// Returns `count` random number generators, one per test case, so that each case can be reproduced
+/// on its own.
 fn random_generators(count: u64) -> impl Iterator<Item = StdRng> {
     let RngSeed::Fixed(seed) = seeded::config().rng_seed else {
         unreachable!("the seed is always fixed")
     };
-    // Give each test seed its own range of `count` generator seeds, so that runs with different
-    // test seeds share no cases.
+    // Multiply by `count`, so that runs with consecutive seeds share no test cases.
     let first = seed.wrapping_sub(1).wrapping_mul(count);
     (0..count).map(move |number| StdRng::seed_from_u64(first.wrapping_add(number)))
 }

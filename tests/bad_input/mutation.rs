@@ -64,7 +64,7 @@ pub fn mutate(random: &mut StdRng, seeds: &[&[u8]]) -> Vec<u8> {
                 input.splice(at..at, copy);
             }
             5 => {
-                // Replaces the rest with the end of another seed.
+                // Replace everything from `at` onwards with the tail of a random seed.
                 let other = seeds.choose(random).expect("a seed");
                 let from = random.random_range(0..=other.len());
                 input.splice(at.., other[from..].iter().copied());

@@ -41,8 +41,7 @@ const OPTIONS: StateOptions = StateOptions {
     write_buffer_bytes: 1 << 20,
     limiter_cache_bytes: 1 << 20,
 };
-/// A key that sorts after every stored key, because identifiers are UTF-8, which never contains
-/// 0xff.
+/// A key that sorts after every stored key. Identifiers are UTF-8, so they never contain 0xff.
 const END: [u8; 64] = [0xff; 64];
 
 // --- batches ----------------------------------------------------------------------------------
@@ -184,7 +183,7 @@ const NAME: &str = "a";
 const NAMESPACE: NamespaceId = NamespaceId([0; 8]);
 
 /// Generates billing operations that all use the same identifier and policy. With random names,
-/// nearly every operation would refer to something that does not exist, and be rejected.
+/// nearly every operation would be rejected for referring to something that does not exist.
 fn subscription() -> BoxedStrategy<Command> {
     let policy = prop::option::of((limit(), prop::bool::weighted(0.8))).prop_map(|limit| {
         let (limit, metered) = limit?;

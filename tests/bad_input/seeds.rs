@@ -95,8 +95,8 @@ fn every_peer_message_with_a_payload_has_a_valid_fuzz_seed() {
 
 /// The directory that contains each release's format samples. See `tests/data/formats/README.md`.
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats");
-/// The name of the file with a release's format samples. Each line contains a fuzz target, the
-/// sample's name, and its bytes in hexadecimal.
+/// The file that stores a release's format samples. Each line contains a fuzz target's name, a
+/// sample's name, and the sample's bytes in hexadecimal.
 const SAMPLES: &str = "messages.txt";
 
 #[test]
@@ -135,8 +135,7 @@ fn all_seeds() -> Vec<Seed> {
     [texts(), messages(), values(), manifests(), cursors(), archives()].concat()
 }
 
-/// A request body that sets every per-customer setting. The plan and the override apply to the
-/// limit `tokens`.
+/// A `/terms` request body that uses every per-customer setting.
 const TERMS: &str = r#"{"type":"wix","identifier":"a","plan":"pro","pendingPlan":{"plan":null,"time":3000},
 "overrides":{"tokens":{"requests":7,"alertRemaining":[0],"expiresTime":2000}},"block":{"expiresTime":1100},
 "billingPeriod":{"anchorTime":1000},"remove":[],"removeOverrides":["day"],"confirm":true}"#;

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::support::{TestCluster, run};
 
-/// Runs `bench` with these arguments against a cluster. It must succeed; returns its summary.
+/// Runs `tallykeep bench` against `cluster`. Asserts that the command succeeds, and returns its
+/// JSON summary.
 async fn bench(cluster: &TestCluster, arguments: &[&str]) -> Value {
     let mut all = vec!["bench", "--json"];
     all.extend(arguments);
@@ -32,7 +33,8 @@ fn number(summary: &Value, pointer: &str) -> u64 {
 async fn bench_summary_accounts_for_every_request() {
     let cluster = TestCluster::start().await;
 
-    // With few identifiers and a low limit, the number of admitted requests is known in advance.
+    // Ten identifiers with a limit of 50 each allow 500 of the 2,000 requests, so 1,500 must be
+    // denied.
     let arguments = ["--requests-total", "2000", "--connections", "32", "--identifiers", "10"];
     let limit = ["--limit", "50/24h", "--distribution", "sequential"];
     let checks = bench(&cluster, &[&arguments[..], &limit].concat()).await;

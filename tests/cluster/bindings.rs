@@ -55,7 +55,8 @@ async fn wrangler_migration_that_deletes_a_class_keeps_its_objects() {
     assert_eq!(export["entries"][0]["id"], json!(id));
 }
 
-/// A node with different bindings would keep separate counts and logs, so clients could use each limit twice.
+/// If such a node served requests, it would count them separately from the other nodes, and clients
+/// could exceed their limits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_whose_bindings_differ_from_the_cluster_rejects_requests() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -97,8 +98,8 @@ async fn node_whose_bindings_differ_from_the_cluster_rejects_requests() {
         assert_eq!(api.check(3, "u", 3, 600_000).await.status, 429);
     }
 
-    // Leave only nodes 1 and 3, whose bindings differ. Neither configuration has a majority, so the
-    // cluster keeps its current bindings.
+    // Change node 3's bindings and remove node 2. Only one of the two remaining nodes has the new
+    // bindings. That is not a majority, so the cluster keeps the old bindings.
     cluster.kill(3);
     cluster.reconfigure(3, &setting, "# no wrangler file");
     cluster.restart(3);

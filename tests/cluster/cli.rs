@@ -35,7 +35,8 @@ async fn run_against_urls(urls: &[&str], arguments: &[&str]) -> (Option<i32>, St
     run_with(arguments, &[("TALLYKEEP_ENDPOINT", OsStr::new(&urls))]).output().await
 }
 
-/// Runs [`tallykeep`] against all nodes. It must succeed; returns its standard output.
+/// Runs [`tallykeep`] against all nodes. Asserts that the command succeeds, and returns its
+/// standard output.
 async fn run_ok(cluster: &TestCluster, arguments: &[&str]) -> String {
     let (code, stdout, stderr) = tallykeep(cluster, &[1, 2, 3], arguments).await;
     assert_eq!(code, Some(0), "{arguments:?}: {stdout}{stderr}");
@@ -138,7 +139,7 @@ async fn shell_completions_and_man_pages_cover_the_commands() {
             fs::read_to_string(man_dir.join(format!("tallykeep-{command}.1"))).expect("a page");
         assert!(page.contains(".SH SYNOPSIS"), "{page}");
     }
-    // If its output is not read, the command exits without a panic.
+    // The command must not panic when its standard output is a closed pipe.
     let mut command = Command::new(env!("CARGO_BIN_EXE_tallykeep"));
     let pipe = std::io::pipe().expect("a pipe");
     drop(pipe.0);

@@ -23,7 +23,8 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// The ports that `cluster/node*.toml` configures.
 const PORTS: [u16; 6] = [7001, 7002, 7003, 7101, 7102, 7103];
 const UUID: &str = "[0-9a-f]{8}-[0-9a-f-]{27}";
-/// Matches the values besides UUIDs that differ between runs: request ids, times and durations.
+/// Matches request ids, times and durations, all of which differ between runs. UUIDs are handled
+/// separately.
 const VOLATILE: &str =
     r#"[0-9a-f]{32}|\d{13}|[\d-]{10}T[\d:.]+Z|(retryAfter(?:Ms)?":|retry-after: )\d+|elapsed .*"#;
 
@@ -111,7 +112,7 @@ fn matches(shown: &str, printed: &str) -> bool {
 struct GuideShell {
     home: TempDir,
     ports: Ports,
-    /// Pairs of an id that the guide shows and the corresponding id in this run.
+    /// Maps each example id in the guide to the actual id in this test run.
     ids: Vec<(String, String)>,
 }
 
@@ -121,8 +122,8 @@ impl GuideShell {
         let shell = Self { home, ports: Ports::reserve(PORTS.len()), ids: Vec::new() };
         let (root, copy) = (Path::new(ROOT), shell.repository());
         fs::create_dir_all(copy.join("cluster")).unwrap();
-        // Copy the scripts instead of linking them. They find the cluster relative to their own
-        // path, so linked scripts would wipe the developer's cluster.
+        // Copy the scripts, because each script locates the cluster directory from its own path.
+        // With symlinks, the test would wipe the developer's local cluster.
         assert!(
             Command::new("cp")
                 .arg("-r")
@@ -142,7 +143,7 @@ impl GuideShell {
                 symlink(from, to).unwrap();
             }
         }
-        // Link the binary to the path at which the guide expects it.
+        // Create a symlink to the binary at the path that the guide uses.
         fs::create_dir_all(copy.join("target/debug")).unwrap();
         symlink(env!("CARGO_BIN_EXE_tallykeep"), copy.join("target/debug/tallykeep")).unwrap();
         fs::write(shell.home.path().join("variables"), "").unwrap();

@@ -117,8 +117,8 @@ async fn object_inspection_returns_the_stored_contents() {
         }
     }
 
-    // Look up an object's id, and write to the object only by that id. The cluster then never
-    // stores the name, so the listing shows none.
+    // Write to the limiter `secret` by its id instead of its name. The cluster never stores the
+    // name, so the limiter is listed with `name: null`.
     let contents = api.get_json(1, "/admin/limiters/RATE_LIMITER/name/secret").await;
     let secret = contents["id"].as_str().expect("an id").to_owned();
     let by_id = format!("/do/RATE_LIMITER/id/{secret}/check");
@@ -185,8 +185,8 @@ async fn limiter_inspection_reports_the_same_remaining_count_and_reset_time_as_t
             }
         }
     }
-    // An inline limit is not stored. Without a policy, inspection therefore returns the count and
-    // the reset time, but `limit` is null.
+    // This check passes its limit in the request, and the cluster does not store such limits.
+    // Inspecting the limiter therefore shows the count and the reset time, but `limit` is null.
     let reset_ms =
         api.post(1, "/check", typed_check_body("own", Some("gamma"), 9)).await.assert_allowed(9, 8);
     let state = api.get_json(2, "/admin/limiters/RATE_LIMITER/name/gamma%3Aown").await;
@@ -275,7 +275,8 @@ async fn refund_is_visible_to_the_next_check_on_every_node() {
     refund(2, 1).await.problem(422, "idempotency_key_reused");
     check(3).await.assert_allowed(3, 0);
 
-    // A refund is capped at the current count and does not move the window. A charge is counted even beyond the limit.
+    // A refund cannot lower the count below zero. In contrast, a charge can raise the count above
+    // the limit.
     assert_eq!(api.post(2, "/refund", body(100)).await.text(), r#"{"refunded":3}"#);
     assert_eq!(api.post(3, "/refund", body(1)).await.text(), r#"{"refunded":0}"#);
     let charge = json!({"identifier": "u", "type": "wix", "cost": 5,
@@ -289,8 +290,8 @@ async fn refund_is_visible_to_the_next_check_on_every_node() {
     let unknown = json!({"identifier": "nobody", "amount": 1}).to_string();
     assert_eq!(api.post(1, "/refund", unknown).await.text(), r#"{"refunded":0}"#);
 
-    // Without a policy, the response lists a misspelt limit name as unmatched. Once a policy defines the valid names,
-    // the refund is rejected.
+    // Send a refund with a misspelt limit name. Without a policy, the response lists the name under
+    // `unmatched`. Once a policy defines the valid names, the refund is rejected.
     let misspelt = json!({"identifier": "u", "type": "chat", "amount": {"tokns": 1}}).to_string();
     let response = api.post(1, "/refund", misspelt.clone()).await;
     assert_eq!(response.text(), r#"{"refunded":0,"unmatched":["tokns"]}"#);

@@ -171,7 +171,7 @@ fn config_error_names_the_environment_variable_and_hides_secrets() {
         assert!(stderr.contains(&variable) && stderr.contains(expected), "{variable}: {stderr}");
         assert!(!stderr.contains("secret"), "{stderr}");
     }
-    // An error in the file still reports its line number when a variable overrides a setting.
+    // An error in the file must still report its line number when an environment override is set.
     fs::write(&path, format!("{FILE}[raft]\nhearbeat_ms = 10\n")).unwrap();
     let output = check_with(&path, &[], &[("TALLYKEEP__RAFT__HEARTBEAT_MS", "20")]);
     assert!(String::from_utf8(output.stderr).unwrap().contains("line 10"));
@@ -181,7 +181,7 @@ fn config_error_names_the_environment_variable_and_hides_secrets() {
 fn every_command_that_reads_the_config_file_applies_environment_and_command_line_overrides() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("node.toml");
-    // The file is invalid on its own, so no node starts even if a command ignores the overrides.
+    // Omit the required `cluster` setting, so that no command can start a real node from the file alone.
     fs::write(&path, FILE.replace("cluster = \"test\"", "")).unwrap();
     for command in
         ["serve --config", "recover --config", "restore none.tar --drill --config", "config check"]

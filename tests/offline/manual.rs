@@ -42,7 +42,7 @@ fn read(file: &Path) -> String {
 #[derive(Default)]
 struct Page {
     anchors: BTreeSet<String>,
-    /// The targets of local links and images. Each has a path relative to the root, and an anchor that may be empty.
+    /// The target of each local link or image, as (path from the repository root, anchor). The anchor may be empty.
     links: Vec<(PathBuf, String)>,
     code_spans: Vec<String>,
 }
@@ -91,7 +91,7 @@ fn resolve(page: &Path, link: &str) -> PathBuf {
     target
 }
 
-/// Returns whether `target` exists and, unless `anchor` is empty, contains a heading with that anchor.
+/// Returns whether `target` exists. If `anchor` is given, `target` must also have a matching heading.
 fn exists(target: &Path, anchor: &str) -> bool {
     Path::new(ROOT).join(target).exists()
         && (anchor.is_empty() || Page::read(target).anchors.contains(anchor))

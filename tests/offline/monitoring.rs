@@ -61,9 +61,8 @@ fn every_alert_is_tested_and_documented() {
     for name in &alerts {
         assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} is not tested");
         let has_runbook = rules.contains(&format!("alerts.md#{}\n", name.to_lowercase()));
-        // Some alerts fire for any of several health problems (findings), and link to the runbook
-        // of the specific problem. Such an alert needs no runbook of its own, only a mention on the
-        // page.
+        // Some alerts cover several problems, and so have no single runbook to link to. The runbook page must at least
+        // mention those alerts.
         assert!(has_runbook || page.contains(&format!("`{name}`")), "{name} has no runbook");
     }
     for heading in page.lines().filter_map(|line| line.strip_prefix("### ")) {

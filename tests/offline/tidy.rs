@@ -25,7 +25,7 @@ fn list_sources(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Returns the lines of a file that are neither comments nor unit tests, with their numbers.
+/// Returns `(line number, text)` for each line of a file, skipping comments and unit tests.
 fn read_code_lines(path: &Path) -> Vec<(usize, String)> {
     let text = fs::read_to_string(path).unwrap();
     let mut lines: Vec<(usize, String)> = Vec::new();
@@ -49,7 +49,7 @@ fn name_of(path: &str) -> &str {
     path.rsplit('/').next().unwrap()
 }
 
-/// Returns those of `names` that the crate or module at `path` uses.
+/// Returns the subset of `names` that is imported by the crate or module at `path`.
 fn imports<'a>(path: &str, names: &[&'a str]) -> BTreeSet<&'a str> {
     let path = root().join("src").join(path);
     let names = names.iter().copied().filter(|name| !path.ends_with(name));

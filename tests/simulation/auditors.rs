@@ -50,11 +50,11 @@ const THINK_MS_MAX: u64 = 600;
 /// The time allowed for erasing redacted text from all disks. It is long because the files of an interrupted snapshot
 /// transfer may contain the text, and a node keeps those files for up to two minutes.
 const ERASURE_MAX: Duration = Duration::from_secs(150);
-/// The time allowed for the witness to cosign. It exceeds the 30 s for which a node may back off after a failed
-/// request.
+/// The time allowed for the witness to cosign. It must exceed 30 s, because a node may wait that long before it retries
+/// a failed request to the witness.
 const WITNESSING_MAX: Duration = Duration::from_secs(45);
-/// The delay between redacting an entry and retrying the request that logged it. The text is usually erased by then, so
-/// the retry tests that erased text cannot return to the disks permanently.
+/// How long an auditor waits after redacting an entry before it resends the request that logged the entry. The delay
+/// lets the nodes erase the text first, so that they must erase it a second time.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -69,9 +69,9 @@ pub struct Secrets {
 /// An acknowledged redaction. Later redactions compare as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Redaction {
-    /// The sequence number of the erasure request that removes the redacted text from the nodes' disks.
+    /// The sequence number of this redaction's erasure. An erasure removes redacted text from the nodes' disks.
     erasure: u64,
-    /// The index of the event in the audit ledger that records the redaction.
+    /// The index of this redaction in the ledger, which is the cluster's own log of events.
     event: u64,
 }
 
@@ -97,10 +97,10 @@ pub enum AuditRequest {
     Receipt(Secret),
     /// Requests a checkpoint of the log that contains the secret, or of the ledger if `None`.
     Checkpoint(Option<Secret>),
-    /// Requests a bundle of the log that contains the secret, or of the ledger if `None`. If the flag is set, the
-    /// bundle starts at the secret.
+    /// Exports the log that contains the secret, or the ledger if `None`. If the `bool` is true, the export omits the
+    /// entries before the secret.
     Bundle(Option<(Secret, bool)>),
-    /// Queries whether the witness has cosigned this many events of the audit ledger.
+    /// Queries whether the witness has cosigned a ledger checkpoint that covers at least this many events.
     Witnessed(u64),
     Redact(Secret),
     /// Logs a secret, redacts it, retries the same log request, and redacts it again.
@@ -143,8 +143,8 @@ fn choose(secrets: &Secrets, rng: &mut StdRng) -> Option<AuditRequest> {
     })
 }
 
-/// Sends one request to one host, and verifies the response. Returns false if the request failed, or if the erasure or
-/// witness signature that it asks about is still pending.
+/// Sends one request to one host, and verifies the response. Returns false if the request failed, or if the response
+/// shows that an erasure or a witness signature is still pending.
 pub async fn send_audit_request(
     world: &World,
     hosts: &[Host],
@@ -167,8 +167,7 @@ pub async fn send_audit_request(
     result == Ok(true)
 }
 
-/// Waits until every node returns a receipt for the last secret and a signed checkpoint of the audit ledger, and until
-/// all redactions are done. Call this after the last fault.
+/// Checks that signing, witnessing and erasure all finish in time. Call this after the last fault.
 ///
 /// # Errors
 /// Returns the violated invariant and an explanation if a step times out.
@@ -284,7 +283,7 @@ impl Auditor<'_> {
         secrets.sent
     }
 
-    /// Logs the secret with this number, which is also its idempotency key.
+    /// Logs the secret `number`. The number is also the idempotency key, so a second call acts as a retry.
     async fn log(&self, number: u64, is_named: bool) -> Result<Secret> {
         let (object, key) = (named_log(), *namespace().key());
         let shard = if is_named { ShardRef::Object { object, key } } else { ShardRef::Day { key } };
@@ -294,8 +293,7 @@ impl Auditor<'_> {
         let fields =
             format!(r#""type":"secret","action":"sent","details":{{"text":"{}"}}"#, text(number));
         let entry = NewEntry { shard, terms, fields: Bytes::from(fields) };
-        // Occasionally add filler entries. Storage packs entries together once there are `BLOCK_ENTRIES` of them, and
-        // erasure must also work for a packed entry.
+        // Occasionally add enough filler entries to fill a storage block, to test erasing an entry from a block.
         let filler =
             NewEntry { fields: r#""type":"secret","action":"sent""#.into(), ..entry.clone() };
         let fillers = vec![filler; if number % 32 == 4 { BLOCK_ENTRIES as usize } else { 0 }];
@@ -323,7 +321,7 @@ impl Auditor<'_> {
         found.ok_or_else(|| self.missing_entry_error(secret))
     }
 
-    /// Returns the error for a missing entry, which is expected only in a run with an archive.
+    /// Returns the error for a missing entry. An entry may be missing only in runs that archive old entries.
     fn missing_entry_error(&self, secret: Secret) -> Error {
         match self.world.plan.retention_ms {
             Some(_) => Error::new(Code::UnknownEntry, "the entry was archived"),
@@ -381,12 +379,12 @@ impl Auditor<'_> {
             .map_err(internal_error)
     }
 
-    /// Returns the trust policy with the current keys of the log and the nodes.
+    /// Returns the current trust policy, which lists the keys that must sign a checkpoint.
     async fn trust_policy(&self) -> Result<TrustPolicy> {
         let ledger = self.shard(&ledger::object_ref()).await?;
         let ledger = ledger.ok_or_else(|| Error::unavailable("there is no ledger yet"))?;
-        // Request the trust policy of an ordinary audit log. The audit ledger's own policy also requires the witness's
-        // signature, which checkpoints lack while the witness is unreachable.
+        // Request the policy of a made-up ordinary audit log. Unlike the ledger's policy, it needs no signature from
+        // the witness, which may be unreachable.
         self.cosign.trust_policy(&Shard { number: 1, title: "any".to_owned(), ..ledger }).await
     }
 
@@ -476,8 +474,7 @@ impl Auditor<'_> {
         if !self.cosign.nodes_pending_erasure(erasure).await.is_empty() {
             return Ok(false);
         }
-        // Search only the disks of nodes that are still running. If a node has exited since it confirmed the erasure, a
-        // fault may have restored an old copy of its disk, which still contains the text.
+        // Skip nodes that have exited in the meantime. A fault may have rolled their disks back to before the erasure.
         for (host, _) in running.iter().filter(|(_, process)| !process.lifecycle.has_ended()) {
             if let Err(details) = erased::check(host, &texts(&|it| it.erasure <= erasure)) {
                 self.world.violate(erased::INVARIANT, details);

@@ -78,8 +78,8 @@ async fn send_with_retries(
         world.record_event(format_args!(
             "client {client} at node {node}: {request:?} once: {response:?}"
         ));
-        // A denial is not stored under the idempotency key. If a retry is denied, an earlier unanswered attempt may
-        // therefore still be applied, so the request's outcome stays unknown.
+        // A denied retry does not resolve an earlier attempt that got no response. The cluster does not remember the
+        // denial, so it may still apply the earlier attempt.
         let is_denied =
             matches!(&response, Response::Decided(decision) if !decision.limit_decision.allowed);
         if is_unknown && is_denied {
@@ -106,13 +106,13 @@ fn choose(world: &World, rng: &mut StdRng) -> Option<Request> {
         66..70 => Request::Reserve { key: rng.random_range(0..workload::RESERVATION_LIMITERS) },
         70..75 => {
             let history = lock(&world.history);
-            // Choose among the latest reservations, so that some are committed twice and some never.
+            // Pick one of the last eight reservations at random. Some are thus committed twice, and others not at all.
             let last = history.reserved().iter().rev().take(8);
             Request::Commit { id: *last.clone().nth(rng.random_range(0..last.len().max(1)))? }
         }
         75..84 => Request::Log { number: lock(&world.history).next_number() },
         84..93 => Request::ReadCount { key: rng.random_range(0..workload::COUNTERS) },
-        // Do not read entries in a run with a short retention, because they may have expired.
+        // Skip the read if this run has a retention period, because the entry may have expired.
         _ if world.plan.retention_ms.is_some() => return None,
         _ => {
             let history = lock(&world.history);
@@ -122,7 +122,8 @@ fn choose(world: &World, rng: &mut StdRng) -> Option<Request> {
     })
 }
 
-/// Sends one request to one host, and records it and its response. Returns the response, or `None` if the host is down.
+/// Sends one request to one host, and records the request and the response in the history. Returns the response, or
+/// `None` if the host is down.
 pub async fn send_request(
     world: &World,
     host: &Host,

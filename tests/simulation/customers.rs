@@ -43,17 +43,17 @@ const RESERVATION_TTL_MS: u64 = 1_000;
 /// The longest time between a reservation and its settlement. It exceeds `RESERVATION_TTL_MS`, so some reservations are
 /// committed after they have expired.
 const JOB_MS_MAX: u64 = 1_500;
-/// The lifetime of the billing clients' idempotency keys. Setting it explicitly makes the cluster store their denied
-/// requests too, so a retry always returns the original outcome instead of being evaluated again.
+/// The lifetime of the clients' idempotency keys. Setting a lifetime makes the cluster remember denials too, so a retry
+/// always returns the original outcome.
 const KEY_TTL_MS: u64 = 3_600_000;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A plan of the metered policy. The allowances are small, so that customers also spend credits in most billing
-/// periods.
+/// A subscription plan. `allowance` is the usage included in each billing period. It is small, so that customers
+/// usually exhaust it and then spend prepaid credits.
 pub struct BillingPlan {
     name: &'static str,
     pub allowance: u64,
-    /// Whether usage beyond the allowance and the credits is admitted as overage.
+    /// Whether requests are still allowed after the allowance and the credits are used up.
     pub is_soft: bool,
 }
 
@@ -98,8 +98,7 @@ pub struct BillingClients {
 impl BillingClients {
     /// Signs up the customers and starts the clients. Call this before the first fault.
     pub async fn start(world: &Arc<World>, hosts: &Arc<Vec<Host>>) -> Self {
-        // Seed a separate generator. `World::fork_rng` would consume a shared random number, and thereby change which
-        // faults each seed injects.
+        // Avoid `World::fork_rng` here. It advances the shared generator, which would change the faults of every seed.
         let mut rng = StdRng::seed_from_u64(!world.seed);
         let mut new_client = || Client {
             world: world.clone(),
@@ -214,7 +213,8 @@ impl Client {
         }
     }
 
-    /// Sends a check. Some checks have no idempotency key, so they cannot be retried and their outcome may stay unknown.
+    /// Debits a random cost. One in four debits is sent only once, without an idempotency key, so its outcome may stay
+    /// unknown.
     async fn debit(&mut self, customer: &Customer) {
         let cost = self.rng.random_range(1..=COST_MAX);
         let operation = Operation::Check(customer.check(cost));
@@ -261,8 +261,8 @@ impl Client {
             _ => {
                 let cost = self.rng.random_range(1..=COST_MAX);
                 self.settle(id, Settlement::Commit { cost: Some(Cost::new(cost)) }).await;
-                // Record the reservation's time, because a commit is billed to the billing period in which it was
-                // reserved.
+                // Record the reservation's time instead of the commit's, because the reservation determines the billing
+                // period.
                 lock(&self.world.billing).account(customer).record_commit(Charge { cost, at_ms });
                 self.count_by_period("commits", at_ms);
             }
@@ -278,8 +278,7 @@ impl Client {
         }
     }
 
-    /// Refunds an acknowledged charge to its original billing period. No charge is refunded twice, so the full cost
-    /// must be returned.
+    /// Refunds one earlier charge, and expects the cluster to return its full cost.
     async fn refund(&mut self, customer: &Customer) {
         let charge = lock(&self.world.billing).account(customer).take_refundable(&mut self.rng);
         let Some(charge) = charge else { return };
@@ -337,8 +336,8 @@ impl Client {
         result
     }
 
-    /// Counts a commit or a refund in the coverage statistics, classified by its timing relative to the end of the
-    /// first billing period. `usage_ms` is the time of the original usage.
+    /// Counts a commit or a refund in the coverage statistics, labelled by its timing relative to midnight. "across"
+    /// means that the usage (at `usage_ms`) was before midnight, but the commit or refund came after midnight.
     fn count_by_period(&self, action: &str, usage_ms: u64) {
         let timing = if usage_ms >= MIDNIGHT_MS {
             "after"

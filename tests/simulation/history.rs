@@ -8,20 +8,20 @@ use tallykeep_machine::Decision;
 /// A request that a simulated client can send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Increments the counter `key`, using a rate limit check whose limit is never reached. The `remaining` field of
+    /// Increments the counter `key`. A counter is a rate limiter whose limit is never reached. The `remaining` field of
     /// the response reveals the counter's new value.
     Count { key: u64 },
     /// A check against a small limit that is never reset.
     Limited { key: u64 },
     /// A check against a small limit that other clients concurrently reset and refund.
     Contended { key: u64 },
-    /// Resets a contended limiter.
+    /// Resets a `Contended` limiter.
     Reset { key: u64 },
-    /// Refunds requests to a contended limiter.
+    /// Lowers the count of a `Contended` limiter with a refund.
     Refund { key: u64 },
     /// Reserves a small cost on the limiter `key`.
     Reserve { key: u64 },
-    /// Commits the actual cost of a reservation, which may already be committed.
+    /// Commits a reservation with its actual cost. Clients may commit the same reservation more than once.
     Commit { id: [u8; 16] },
     /// Logs an audit entry with a unique number.
     Log { number: u64 },
@@ -36,7 +36,7 @@ pub enum Request {
 pub enum Response {
     Decided(Decision),
     Reset,
-    /// The number of requests that were refunded.
+    /// The amount that the refund subtracted from the limiter's count.
     Refunded(u64),
     Reserved([u8; 16]),
     Committed,
@@ -49,8 +49,8 @@ pub enum Response {
     Unknown,
 }
 
-/// A request and its response. The starts and ends of all requests are numbered in one sequence. Comparing `end_event`
-/// with another request's `start_event` shows whether this request ended before the other started.
+/// A request and its response. `start_event` and `end_event` are logical timestamps from a counter that all calls
+/// share.
 #[derive(Clone)]
 pub struct Call {
     pub client: u64,
@@ -59,7 +59,7 @@ pub struct Call {
     pub started: Duration,
     pub start_event: u64,
     pub response: Response,
-    /// `None` as long as the request is not known to have ended.
+    /// `None` if the request is still pending or its outcome is unknown.
     pub end_event: Option<u64>,
 }
 
@@ -138,7 +138,7 @@ impl History {
         &self.reserved
     }
 
-    /// Returns the numbers of the acknowledged entries.
+    /// Returns the unique number of each acknowledged audit entry.
     pub fn logged(&self) -> &[u64] {
         &self.logged
     }

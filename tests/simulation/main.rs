@@ -56,8 +56,7 @@ fn invariants_hold_for_every_seed() {
     println!("{}", totals.summary(started_at.elapsed()));
     assert!(failures.is_empty(), "seeds that failed: {failures:?}");
 
-    // Check that every billing situation was covered. Skip this with fewer seeds than the default, which may miss a
-    // situation by chance.
+    // Check that the seeds covered every billing situation. A run with fewer seeds could miss one by chance.
     if totals.seeds >= SEEDS {
         for case in billing::REQUIRED_CASES {
             assert!(totals.get(&format!("billing:{case}")) > 0, "no seed covers {case}");
@@ -74,11 +73,11 @@ fn same_seed_reproduces_the_same_run() {
     }
 }
 
-/// Runs seeds until one detects the planted bug, and returns its result. Without the bug, the same seed must pass.
+/// Runs seeds until one detects the planted bug, and returns that seed's result. Without the bug, the same seed must
+/// pass.
 ///
-/// `first_seed` is the seed that last detected the bug. After a code change, that seed may no longer trigger the bug,
-/// so the test tries further seeds and gets slower. To speed it up again, set `first_seed` to the seed that the test
-/// prints.
+/// The search starts at `first_seed`. If a code change makes the search slow, set `first_seed` to the seed that this
+/// function prints.
 fn assert_detected(planted: &str, first_seed: u64) -> many::SeedResult {
     let found =
         (first_seed..first_seed + PLANTED_SEEDS).map(|seed| many::run_in_child(seed, planted));
@@ -93,27 +92,27 @@ fn assert_detected(planted: &str, first_seed: u64) -> many::SeedResult {
 }
 
 #[test]
-fn simulation_detects_acknowledgement_before_fsync() {
+fn simulation_detects_planted_bug_that_acknowledges_writes_before_fsync() {
     assert_detected("ack-before-sync", 57);
 }
 
 #[test]
-fn simulation_detects_retry_that_is_applied_twice() {
+fn simulation_detects_planted_bug_that_applies_a_retry_twice() {
     assert_detected("no-sessions", 7);
 }
 
 #[test]
-fn simulation_detects_stale_read_from_deposed_leader() {
+fn simulation_detects_planted_bug_that_lets_a_deposed_leader_serve_stale_reads() {
     assert_detected("read-without-quorum", 9);
 }
 
 #[test]
-fn simulation_detects_data_loss_from_unnoticed_disk_rollback() {
+fn simulation_detects_planted_bug_that_lets_a_disk_rollback_go_unnoticed() {
     assert_detected("no-peer-progress", 11);
 }
 
 #[test]
-fn billing_invariant_detects_double_debit() {
+fn billing_invariant_detects_planted_double_debit() {
     let result = assert_detected("double-debit", 0);
     assert!(result.output.contains(billing::INVARIANT), "{}", result.failure());
     assert!(result.output.contains("billed but never acknowledged"), "{}", result.failure());

@@ -1,4 +1,4 @@
-//! Runs many seeds, each in a separate process so that earlier runs do not affect it.
+//! Runs many seeds. Each seed gets its own process, so that runs cannot affect each other.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -16,7 +16,7 @@ const SEEDS: &str = "SIMULATION_SEEDS";
 const PLANTED: &str = "SIMULATION_PLANTED";
 /// The name of the test that a child process executes to run its seed.
 pub const TEST: &str = "invariants_hold_for_every_seed";
-/// The start of the line in which a process reports the result of its seed.
+/// A child process prints its result on a line that starts with this prefix.
 const RESULT_PREFIX: &str = "simulated:";
 
 /// Returns the seed selected in this process's environment, if any.
@@ -25,7 +25,8 @@ pub fn seed_from_env() -> Option<u64> {
     Some(seed.parse().expect("SIMULATION_SEED is a number"))
 }
 
-/// Returns the seeds to run: by default, the first `default_count`.
+/// Returns the seeds to run, by default `0..default_count`. `TEST_SEED` overrides the first seed, and
+/// `SIMULATION_SEEDS` overrides the count.
 pub fn seed_range(default_count: u64) -> Range<u64> {
     let number = |name: &str, default_count| {
         let value = std::env::var(name).ok();
@@ -123,7 +124,7 @@ impl SeedResult {
     }
 }
 
-/// The sums over the results of many seeds.
+/// Run statistics, summed over all seeds.
 #[derive(Default)]
 pub struct Totals {
     pub seeds: u64,
@@ -143,7 +144,7 @@ impl Totals {
         self.values.get(name).copied().unwrap_or(0)
     }
 
-    /// Formats the totals whose names start with `prefix` as a list.
+    /// Returns a comma-separated list of the totals whose names start with `prefix`.
     fn format_group(&self, prefix: &str) -> String {
         let items = self
             .values

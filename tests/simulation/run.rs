@@ -29,7 +29,7 @@ use crate::{auditors, clients, workload};
 
 /// How long the cluster is observed after the last fault.
 const OBSERVATION_TIME: Duration = Duration::from_secs(5);
-/// Maximum real time for a run. Runs normally take less than a tenth of it.
+/// The real-time limit for a run. A normal run takes less than a tenth of this limit.
 const REAL_TIME_MAX: Duration = Duration::from_secs(150);
 
 /// The result of a run.
@@ -85,7 +85,8 @@ fn watch_panics() {
     }));
 }
 
-/// Aborts the process if simulated time stops advancing because a task runs forever without yielding.
+/// Aborts the process after [`REAL_TIME_MAX`]. A timeout in simulated time would not work, because a task that never
+/// yields stops the simulated clock.
 fn watch_real_time(seed: u64) {
     std::thread::spawn(move || {
         std::thread::sleep(REAL_TIME_MAX);
@@ -220,15 +221,14 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     Ok(abandoned_searches)
 }
 
-/// Checks that no node has falsely reported tampering with an audit log. The alarms are read from process-wide metrics.
-/// Other runs cannot affect those metrics, because each run has its own process.
+/// Checks that no node has falsely reported tampering with an audit log. Reading the global metrics is safe, because
+/// each run has its own process.
 fn check_alarms(world: &World) -> Result<(), String> {
     let conflicts = metrics().witness_requests.with_label_values(&[witness::NAME, "conflict"]);
     if conflicts.get() > 0 {
         return Err("a node has reported a conflict with the witness".to_owned());
     }
-    // Skip this check if the run injected file corruption, because an unreadable file also increments
-    // `audit_differences`.
+    // Injected file corruption also increments `audit_differences`, so ignore the metric in runs with that fault.
     if metrics().audit_differences.get() > 0 && !world.faults().contains_key("corrupt file") {
         return Err("a node has reported that an audit log differs".to_owned());
     }
@@ -258,7 +258,8 @@ fn check_history(world: &World, end: &liveness::FinalState) -> Result<u64, (&'st
     search::check(&history).map_err(violates("linearizable"))
 }
 
-/// Returns the texts of all client entries that were ever written to a disk, oldest first.
+/// Returns the text of every audit entry that the clients logged, oldest first. Entries that the nodes have since
+/// deleted are included.
 fn logged_by_clients(world: &World) -> Vec<Bytes> {
     let trees = lock(&world.trees);
     let texts = trees.entries().iter().map(|entry| entry.text.clone());

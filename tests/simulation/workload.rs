@@ -19,7 +19,7 @@ const LONG_MS: u64 = 24 * 60 * 60 * 1000;
 pub const COUNTERS: u64 = 2;
 /// Number of limiters that clients create reservations on.
 pub const RESERVATION_LIMITERS: u64 = 2;
-/// Number of requests in each reservation.
+/// The cost that each reservation holds until it is committed or expires.
 pub const RESERVED_COST: u64 = 3;
 /// Time to live of a reservation. Most reservations are committed sooner.
 const RESERVATION_TTL_MS: u64 = 4_000;
@@ -28,7 +28,7 @@ pub const CONTENDED_LIMITERS: u64 = 4;
 /// The amount of each refund. It exceeds the limit of some limiters, so that oversized refunds are tested too.
 pub const REFUND_AMOUNT: u64 = 2;
 
-/// Returns the limit and the window, in ms, of a limiter that is never reset.
+/// Returns (limit, window length in ms) for `Request::Limited { key }`.
 pub fn limit_and_window(key: u64) -> (u64, u64) {
     match key {
         0 => (5, LONG_MS),
@@ -40,7 +40,7 @@ pub fn limit_and_window(key: u64) -> (u64, u64) {
     }
 }
 
-/// Returns the limit of a limiter that clients reset and refund.
+/// Returns the limit for `Request::Contended { key }`.
 pub fn contended_limit(key: u64) -> u64 {
     key + 1
 }
@@ -83,7 +83,7 @@ pub fn reservation_key(record: &ReservationRecord) -> Option<usize> {
     (0..RESERVATION_LIMITERS).position(|key| record.object == Some(reserved_check(key).object.id))
 }
 
-/// Derives the cost to commit from a reservation's id. It ranges from 0 to 4, so it can be below or above
+/// Returns the cost that clients commit for reservation `id`. The cost ranges from 0 to 4, so it can be below or above
 /// [`RESERVED_COST`].
 pub fn actual_cost(id: &[u8; 16]) -> u64 {
     id.iter().map(|byte| u64::from(*byte)).sum::<u64>() % 5

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 #
-# The fixture of all application tests: a cluster as `tallykeep init` and `join` install it, with TLS and tokens.
+# Installs and controls a cluster with TLS and tokens, using `tallykeep init` and `join`. All application tests use it.
 #
 #   tests/support/installed.sh DIR create COUNT [OPTION...]   installs COUNT machines; the options go to `init`
 #   tests/support/installed.sh DIR replace ID                 joins a new machine in place of ID, and prints the new id
@@ -10,8 +10,9 @@
 #   tests/support/installed.sh DIR start ID...                starts stopped nodes, and waits until they are ready
 #   tests/support/installed.sh DIR destroy                    kills all nodes, and removes DIR
 #
-# A machine is the directory DIR/ID and a loopback address of its own, so no root is needed. `create` also writes DIR/ca.crt,
-# DIR/operator.token and DIR/ID/endpoint. Variables such as TALLYKEEP__RETENTION reach the nodes as settings.
+# Each simulated machine is just a directory, DIR/ID, and a loopback address, so the script needs no root privileges.
+# `create` also writes DIR/ca.crt, DIR/operator.token and DIR/ID/endpoint. Variables such as TALLYKEEP__RETENTION reach
+# the nodes as settings.
 
 set -euo pipefail
 
@@ -30,7 +31,7 @@ wait_until() {
   done
 }
 
-# Runs `init …` or `join …` on the new machine $1.
+# Creates the machine with id $1. The remaining arguments are the `init` or `join` command that installs its node.
 install_machine() {
   local id=$1 network port
   read -r network port <"$dir/network"

@@ -4,7 +4,7 @@ use proptest::test_runner::{Config, RngSeed};
 
 const DEFAULT_SEED: u64 = 1;
 
-/// Returns proptest's default configuration with a fixed seed, which the variable `TEST_SEED` overrides.
+/// Returns proptest's default configuration with a fixed seed. Set `TEST_SEED` to use another seed.
 #[allow(clippy::disallowed_methods, reason = "only tests read this variable")]
 pub(crate) fn config() -> Config {
     let seed = match std::env::var("TEST_SEED") {

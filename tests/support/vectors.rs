@@ -18,7 +18,7 @@ pub(crate) fn cases(name: &str) -> Vec<Value> {
     cases
 }
 
-/// Expands the file's shorthand notation to a value. Returns `None` if `serde_json` cannot represent the result.
+/// Expands `shorthand` with [`json`], and parses the result. Returns `None` if `serde_json` rejects it.
 pub(crate) fn value(shorthand: &Value) -> Option<Value> {
     serde_json::from_str(&json(shorthand)).ok()
 }

@@ -5,8 +5,8 @@
 // Monotonic clocks are not shifted. Neither is gettimeofday, because RocksDB uses it to compute
 // deadlines that the kernel compares with the real time.
 //
-// libfaketime does not work here: it calls dlerror before main, when tallykeep's statically linked
-// allocator cannot free that memory yet.
+// libfaketime does not work here: it calls dlerror before main. dlerror frees memory, and
+// tallykeep's statically linked allocator is not ready for that yet.
 
 #define _GNU_SOURCE
 #include <fcntl.h>

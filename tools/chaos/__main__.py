@@ -1,6 +1,6 @@
 """Injects faults into three real nodes, and checks every response that the clients received.
 
-tools/chaos.sh builds the program, and runs this."""
+Run this tool through tools/chaos.sh, which builds tallykeep first."""
 
 import argparse
 import asyncio
@@ -134,7 +134,10 @@ def main():
 
 
 def _schedule(names, seed, minutes):
-    """Yields each fault once or, if `minutes` is set, in shuffled cycles for that long."""
+    """Yields the names of the faults to run.
+
+    By default, each fault runs once. If `minutes` is set, the faults repeat in random order until
+    that time is up."""
     if minutes is None:
         yield from names
         return
@@ -159,7 +162,7 @@ async def _run(options, seed, machine_info, cluster, unavailable):
     for name, reason in skipped.items():
         say(f"Skipped: {name}: {reason}")
     runnable = [name for name in chosen if name not in skipped]
-    # Omit the first four arguments, because tools/chaos.sh adds them itself.
+    # Omit `--binary PATH --output PATH`, because tools/chaos.sh adds those four arguments itself.
     repeat_command = shlex.join(["tools/chaos.sh", "--seed", str(seed), *sys.argv[5:]])
     say(f"seed {seed}; to repeat: {repeat_command}")
     rounds = Rounds(cluster, seed, QUICK if options.quick else Timing())

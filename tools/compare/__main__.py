@@ -1,9 +1,9 @@
 """Compares three tallykeep nodes with Valkey, PostgreSQL, etcd and workerd, in about 12 minutes.
 
-A full run writes its tables into the manual and README.md; other runs only print them. Exits 1 if
-a request fails, a client's fallback decides a check, or a balance is wrong. The servers' data and
-the raw measurements are below target/, which must be on a disk. TALLYKEEP_BIN names a binary to
-measure instead of building one."""
+A full run writes its tables into the manual and README.md; other runs only print them. The exit
+code is 1 if a request fails, a client decides a check without the server, or a balance is wrong.
+The servers' data and the raw measurements are below target/, which must be on a disk. TALLYKEEP_BIN
+names a binary to measure instead of building one."""
 
 import argparse
 import tempfile

@@ -15,14 +15,14 @@ from reading import Connection, percentile
 from tallykeep_testing.ports import free_address
 
 ROUND_TRIP_MS = 20
-# Half a millisecond is subtracted, because asyncio rounds timers up to whole milliseconds.
+# The one-way delay. Subtract 0.5 ms, because asyncio rounds timers up to whole milliseconds.
 DELAY_S = (ROUND_TRIP_MS / 2 - 0.5) / 1000
 # The mean pause between a caller's requests. Pauses are random, so that callers do not synchronize.
 PAUSE_S = 4 * ROUND_TRIP_MS / 1000
 
 
 def relay(servers):
-    """Returns a function that starts a relay to a target, and returns the relay's address."""
+    """Returns a function `start(target)`, which starts a relay and returns the relay's address."""
 
     def start(target):
         address = free_address()

@@ -9,11 +9,11 @@ from load import BENCH_PREFIX, BENCH_WINDOW_MS
 from reading import Connection
 from tallykeep_testing import Failure
 
-# The number of audit entry types and their name format, which match `tallykeep bench`.
+# The number of audit entry types, and the format of their names. Both match `tallykeep bench`.
 TYPES, TYPE = 20, "bench-{}"
 BATCH = 500
 CONNECTIONS = 6
-# A batch is sent again while the cluster has no leader.
+# Failed batches are retried, because the cluster may briefly have no leader.
 ATTEMPTS, PAUSE_S = 20, 0.5
 DETAILS_BYTES = 300
 # The text is random, because compressible text would understate an entry's size on disk.
@@ -21,7 +21,7 @@ TEXT = "".join(random.choices(string.ascii_letters + string.digits, k=1 << 20))
 
 
 def entries(nodes, first, count):
-    """Logs `count` entries, numbered from `first` on, with each type in turn."""
+    """Logs `count` audit entries, numbered from `first`. The entries cycle through the types."""
     length = DETAILS_BYTES - len('{"text":""}')
 
     def entry(number):
@@ -35,7 +35,7 @@ def entries(nodes, first, count):
 
 
 def identifiers(nodes, count):
-    """Checks each identifier of `tallykeep bench` once."""
+    """Creates the counters that `tallykeep bench` will use, by sending one check per identifier."""
 
     def check(number):
         return (
@@ -47,7 +47,9 @@ def identifiers(nodes, count):
 
 
 def _send(nodes, path, field, format_item, numbers, success_marker):
-    """Sends an item for each number. The result of each item must contain `success_marker`."""
+    """Posts `format_item(number)` to `path` for each number, in batches.
+
+    A response must contain `success_marker` once for each item in its batch."""
     batches = [numbers[start : start + BATCH] for start in range(0, len(numbers), BATCH)]
 
     def send_batches(worker):

@@ -59,7 +59,7 @@ class Load:
 
 
 class Application:
-    """A process of tools/compare/applications/application.*, which verifies each response."""
+    """A running application.mjs or application.py, which sends requests and verifies responses."""
 
     def __init__(self, command, environment):
         self.process = subprocess.Popen(
@@ -88,9 +88,9 @@ class Application:
 
 
 def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
-    """Returns a `Load.run` function that runs wrk with one thread per node ("host:port").
+    """Returns a `Load.run` function that runs wrk against `nodes`, a list of "host:port".
 
-    A single node also gets three threads, so that the generator is the same for all systems."""
+    wrk always uses three threads, even for a single node, so that all systems get the same load."""
 
     def run(seconds, verify, callers):
         # wrk divides the connections among its three threads, rounding down.
@@ -118,7 +118,7 @@ def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
 
 
 def pipelines(valkey, waitaof):
-    """Returns a `Load.run` function that runs valkey-benchmark, which exits at the first error.
+    """Returns a `Load.run` function that sends pipelined checks with valkey-benchmark.
 
     Each pipeline contains `BATCH_CHECKS` checks, followed by a WAITAOF if `waitaof` is set."""
     script = valkey.send(
@@ -169,14 +169,16 @@ def bench(nodes, identifiers, *arguments, without=None):
 
 
 def compare(loads, options):
-    """Warms the loads up, and measures them in turns. Returns a row for each load, with its `name`,
-    its `callers`, and the result of `_measure` for each of the `rounds`."""
+    """Warms up the loads, and then measures each load once per round.
+
+    Returns one dictionary per load, with the keys `name`, `callers` and `rounds`. `rounds` lists
+    the results of `_measure`."""
     for load in loads:
         _warm_up(load, options.warm_up)
     rounds = {load: [] for load in loads}
     for number in range(options.rounds):
-        # Reverse the order in every other round. A load can leave background work, such as
-        # compactions, which should not always slow down the same following load.
+        # A load can leave compactions running that slow down the next load. Reverse the order in
+        # every other round, so that the same load does not always suffer.
         for load in reversed(loads) if number % 2 else loads:
             rounds[load].append(result := _measure(load, options.seconds))
             say(
@@ -192,8 +194,8 @@ def median(reports, name):
 def _warm_up(load, seconds):
     """Runs a load briefly, and verifies each response. Raises `Failure` if one is wrong.
 
-    The run is repeated until it has the expected share of denials, because a workload that measures
-    denials must first exhaust its rate limits. It is also repeated if no request has completed."""
+    The run is repeated until requests complete with the expected share of denials. A load that
+    expects denials may need several runs to exhaust its rate limits."""
     for _ in range(WARM_UPS_MAX):
         if _is_as_intended(load, report := _run(load, seconds, verify=True), 0.005):
             return

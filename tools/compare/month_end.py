@@ -38,7 +38,7 @@ def create_customers(address, numbers):
 
 
 def list_periods(connection, **parameters):
-    """Yields the billing periods that ended with the month."""
+    """Yields the billing periods of the month that has just ended."""
     parameters["endTime"] = int(MONTH_END_S * 1000) - 1
     while True:
         page = json.loads(connection.get(f"/usage?{urlencode(parameters)}")[1])

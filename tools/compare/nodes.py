@@ -11,7 +11,7 @@ __all__ = ["NODES", "RESPONSE_TIMEOUT_S", "Nodes", "free_addresses"]
 
 class Nodes(nodes.Nodes):
     def secure(self):
-        """Enables TLS for clients and peers, and tokens. Call it before `configure`."""
+        """Enables token authentication and TLS (client and peer). Call this before `configure`."""
         hosts = [f"--node={node}=127.0.0.1" for node in NODES]
         self.command("certs", "init", "certs", "--cluster", "local", *hosts)
         auth = self.command("tokens", "operator", "operator.token")
@@ -24,18 +24,20 @@ class Nodes(nodes.Nodes):
             )
 
     def counts_bytes(self):
-        """Returns the maximum size of any node's limiter cache."""
+        """Returns the current size of the largest limiter cache among the nodes."""
         metrics = "".join(self.get(node, "/metrics") for node in NODES)
         return max(map(int, re.findall(r"(?m)^tallykeep_limiter_cache_bytes (\d+)$", metrics)))
 
     def rows_bytes(self):
-        """Returns the maximum size of any node's SST files, without RocksDB's fixed overhead."""
+        """Returns the total size of the SST files in state/, on the node with the most data."""
         return max(
             sum(stat.st_size for stat in self._files(node, "state/**/*.sst")) for node in NODES
         )
 
     def events(self, message, offsets):
-        """Yields the fields of each line with this message in any node's log, after `offsets`."""
+        """Yields the JSON fields of each log line whose message is `message`.
+
+        Each node's log is read from the byte position `offsets[node]`."""
         for node in NODES:
             for line in self.read_log(node, offsets[node]).splitlines():
                 if line.startswith("{") and message in line:

@@ -1,6 +1,7 @@
-"""The systems that tallykeep is compared with. Each constructor starts one and waits for it.
+"""The systems that tallykeep is compared with.
 
-docs/reference/benchmarks.md describes their guarantees."""
+Each constructor starts its system, and waits until the system is ready.
+docs/reference/benchmarks.md describes what each system guarantees."""
 
 import json
 import os
@@ -30,7 +31,7 @@ class Valkey:
             (servers.directory / port).mkdir()
             command = ["valkey-server", "--port", port, "--bind", "127.0.0.1", "--dir", port]
             command += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-            # By default, the first sync waits 5 s for more replicas, which only delays startup.
+            # By default, the primary waits 5 s before it starts replicating. Skip that wait.
             command += ["--repl-diskless-sync-delay", "0"]
             if port != self.port:
                 command += ["--replicaof", "127.0.0.1", self.port]
@@ -132,5 +133,5 @@ class Workerd:
 
 
 def _run_client(*command):
-    """Returns the response that a server's client prints, which is empty if there is none."""
+    """Runs a command-line client, and returns its standard output. Ignores the exit code."""
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()

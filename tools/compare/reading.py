@@ -26,7 +26,7 @@ class Connection(http.client.HTTPConnection):
         return self._time("POST", path, body)
 
     def _time(self, *request):
-        """Returns the seconds until the whole response arrived, and its body."""
+        """Sends a request, and reads the whole response. Returns (elapsed seconds, body)."""
         began = time.perf_counter()
         body = self._send(*request).read()
         return time.perf_counter() - began, body
@@ -68,6 +68,6 @@ def follow_clocks(connection):
 
 
 def percentile(values, fraction):
-    """Returns the smallest value that at least `fraction` of the values do not exceed."""
+    """Returns the nearest-rank percentile. For example, a `fraction` of 0.99 gives the p99."""
     ordered = sorted(values)
     return ordered[math.ceil(len(ordered) * fraction) - 1]

@@ -30,7 +30,7 @@ def section(machine_info, options, text):
 
 
 def write(path, text):
-    """Replaces the text between the markers in the repository's document `path`."""
+    """Replaces the text between `BEGIN` and `END` in a file. `path` is relative to `ROOT`."""
     document = ROOT / path
     content = document.read_text(encoding="utf-8")
     before, begin_marker, rest = content.partition(BEGIN)

@@ -1,4 +1,4 @@
-"""Fills clusters with 10^4 to 10^7 identifiers and entries, and measures each of them."""
+"""Measures performance as a cluster grows from 10^4 to 10^7 identifiers and audit entries."""
 
 import contextlib
 import random
@@ -20,8 +20,8 @@ from tallykeep_testing.fakeclock import FakeClock
 from tallykeep_testing.run import say
 from tallykeep_testing.tables import table
 
-# The peak disk usage of one identifier and one entry across three nodes. It includes rows, logs,
-# data awaiting compaction, and a snapshot for a rejoining node.
+# The disk space to budget for one identifier plus one audit entry, summed over the three nodes. It
+# covers rows, logs, data awaiting compaction, and a snapshot for a rejoining node.
 ROW_DISK_BYTES = 3_000
 # The fixed disk usage of Raft logs and write-ahead logs, regardless of the amount of data.
 BASE_DISK_BYTES = 3 * 1024**3
@@ -31,8 +31,7 @@ HOUR_S, DAY_S = 3600, 86_400
 CONNECTIONS = 256
 PAGE = 100
 QUERIES = 1_000
-# The number of entries per simulated hour, chosen to fill two query pages for each entry type.
-# Smaller data sets fill fewer hours of each day.
+# The number of entries that one hour of the log needs, so that each entry type fills two pages.
 HOUR_ENTRIES = 2 * PAGE * TYPES
 # The number of identifiers that the baseline workload checks. It stays constant as the data set
 # grows, to separate the cost of storing more identifiers from the cost of accessing more of them.
@@ -40,13 +39,12 @@ HOT_KEYS = 10_000
 SETTINGS = {
     # No entry may expire until the expiry measurement shortens the retention.
     "retention": "60d",
-    # The cache is oversized, so that all rate limit counters stay in memory. They must fit into
-    # half of the cache, with room to spare because its partitions fill unevenly.
+    # The cache is oversized, so that all rate limit counters stay in memory.
     "storage__limiter_cache_bytes": 5 * 1024**3,
 }
 LOAD_TIMEOUT_S = 900
 REBUILD_TIMEOUT_S = 1_800
-# A log size small enough to trigger a snapshot every few seconds.
+# A value of `snapshot_log_bytes` that is small enough to trigger a snapshot every few seconds.
 SNAPSHOT_LOG_BYTES_SMALL = 4 * 1024 * 1024
 # The checks per second that are sent while a node rejoins or a day of entries expires.
 MODERATE_RATE = 2_000
@@ -68,7 +66,9 @@ def measure(options, directory):
 
 
 def describe(_options):
-    """Reports whether the kernel evicts file pages despite free memory, which slows down reads."""
+    """Returns a note for the report if the kernel is set to evict idle pages from the page cache.
+
+    Such evictions slow down reads, even when memory is free."""
     for state in Path("/sys/kernel/mm/damon/admin/kdamonds").glob("*/state"):
         with contextlib.suppress(OSError):
             actions = [
@@ -106,7 +106,7 @@ class ScaleRun:
         self.threads = ThreadPoolExecutor()
 
     def run(self):
-        """Returns the figures by their labels. Always kills the nodes and removes their data."""
+        """Runs all measurements, and returns a dictionary that maps each label to its value."""
         try:
             self.nodes.configure(**SETTINGS)
             self._fill_entries()
@@ -131,7 +131,7 @@ class ScaleRun:
     # --- filling ------------------------------------------------------------------------------
 
     def _fill_entries(self):
-        """Logs the entries of 30 days, and advances the nodes' clocks hour by hour."""
+        """Writes 30 days of audit entries, using a fake clock to move the nodes through time."""
         clock = FakeClock(self.nodes.directory)
         clock.set(self.first_s)
         self.nodes.start(environment=clock.environment())
@@ -153,23 +153,22 @@ class ScaleRun:
     def _fill_identifiers(self):
         """Creates a rate limit counter for each identifier, and records the speed and disk usage.
 
-        The nodes start without the fake clock that `_fill_entries` used, so they return to real
-        time."""
+        From here on, the nodes use the real clock."""
         self.nodes.start()
         before, began = self.nodes.rows_bytes(), time.monotonic()
         fill.identifiers(self.nodes, self.count)
         rate = self.count / (time.monotonic() - began)
         self._record("identifiers created per second, in batches", rate)
         self._stop_when_quiet()
-        # Record the growth only if it is positive, because compaction may free more space than a
-        # few identifiers use.
+        # Record the growth only if it is positive. In a small data set, compaction can free more
+        # space than the new identifiers take.
         if (grown := self.nodes.rows_bytes() - before) > 0:
             self._record("table files, bytes per identifier", grown / self.count)
         self._record("data directory, MiB", max(map(self.nodes.disk_bytes, NODES)) / MIB)
         self._start()
 
     def _stop_when_quiet(self):
-        """Stops the nodes after their compactions, so that all their data is on disk."""
+        """Waits for compactions, and then stops the nodes so that their files can be measured."""
         self.nodes.wait_until_quiet()
         self._stop()
 
@@ -199,7 +198,7 @@ class ScaleRun:
         self._record("check at half load, p99 ms", median(samples, "p99_ms"))
 
     def _measure_queries(self):
-        """Times queries for random pages, and an inclusion proof for one entry of each page."""
+        """Measures the latency of audit log queries and of Merkle inclusion proofs."""
         connections = [Connection(address) for address in self.nodes.http.values()]
         rng, ids, queries_ms = random.Random(self.count), [], []
         for number in range(QUERIES):
@@ -261,7 +260,7 @@ class ScaleRun:
         self._record("check during a snapshot, p99 ms", median(samples, "p99_ms"))
 
     def _measure_rebuild(self, half_rate):
-        """Measures how a wiped follower is rebuilt from a snapshot while the others serve load."""
+        """Measures how long a wiped follower takes to rebuild while the cluster is under load."""
         for load, rate in (
             (f"{MODERATE_RATE:,} checks/s", MODERATE_RATE),
             ("half load", half_rate),
@@ -323,19 +322,19 @@ class ScaleRun:
         return Load(f"{identifiers:,} identifiers", self.nodes, CONNECTIONS, run)
 
     def _run_at_rate(self, seconds, rate, without=None):
-        """Sends `rate` checks per second with a Zipf distribution, and returns the report."""
+        """Sends `rate` checks per second for Zipf-distributed identifiers. Returns the report."""
         # The warm-up, in which the connections are opened, is not measured.
         arguments = ["--warm-up", "1s", "--rate", rate, "--distribution", "zipf"]
         run = bench(self.nodes, self.count, *arguments, without=without)
         return run(seconds, False, CONNECTIONS)
 
     def _sample_at_rate(self, rate):
-        """Runs many short loads at `rate`, so that one slow moment does not affect the median."""
+        """Runs the load at `rate` several times, and returns one report for each run."""
         sample_count = SAMPLES_PER_ROUND * self.options.rounds
         return [self._run_at_rate(SAMPLE_S, rate) for _ in range(sample_count)]
 
     def _time_until(self, condition, timeout_s, what):
-        """Polls `condition` in a thread. Returns a future of the seconds until it was true."""
+        """Polls `condition` in a thread until it holds. Returns a future for the seconds taken."""
         began = time.monotonic()
 
         def poll():

@@ -21,7 +21,7 @@ CALLERS = (1, 16, 256)
 # The number of concurrent batch requests.
 BATCHES = 24
 APART_CALLERS = 48
-# GRANT is each customer's initial credits. PRICE is what one request of application.mjs spends.
+# Each customer starts with GRANT credits. Each request from application.mjs spends PRICE credits.
 GRANT, PRICE = 10**10, 7
 # The names of the workloads that appear in the benchmark table of README.md.
 OURS = "tallykeep"
@@ -93,7 +93,7 @@ def node(testbed):
         (IOREDIS_WAITAOF, valkey.servers, testbed.node("ioredis-waitaof", [valkey.url])),
         (IOREDIS, valkey.servers, testbed.node("ioredis", [valkey.url])),
     ]
-    # Start with the most callers, so that the JIT compiler is warm for the runs with few.
+    # Run the largest load first, so that it warms up the JIT compiler for the smaller ones.
     for callers in reversed(CALLERS):
         for name, servers, application in applications:
             yield Load(name, servers, callers, application.run)
@@ -198,7 +198,7 @@ SCENARIOS = {scenario.__name__: scenario for scenario in (node, python, credits,
 
 
 def measure(options, directory):
-    """Returns the rows of `compare` for each scenario. Each scenario stops its systems afterwards."""
+    """Runs the scenarios one at a time, and returns the results of `compare` by scenario name."""
     results = {}
     for name in options.only or SCENARIOS:
         (directory / name).mkdir()

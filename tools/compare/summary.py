@@ -1,4 +1,4 @@
-"""The tables of the scenarios. Each figure is a median over the rounds."""
+"""Formats the benchmark results as tables. Each figure is a median over the rounds."""
 
 import statistics
 
@@ -81,8 +81,8 @@ def format_headline(results):
     """Formats the table for README.md, with the best result of each row in bold."""
     node = (names.OURS, names.IOREDIS_WAITAOF, names.IOREDIS)
     asyncio = (names.OURS_ASYNCIO, names.REDIS_PY_WAITAOF, names.REDIS_PY_ASYNCIO)
-    # Omit WAITAOF from the single-caller rows. Its latency there is dominated by a periodic timer
-    # on Valkey's replicas, so the comparison would be misleading.
+    # Omit WAITAOF from the single-caller rows. With one caller, WAITAOF mostly waits for a periodic
+    # timer on Valkey's replicas, so the comparison would be misleading.
     lone_node, lone_python = (names.OURS, None, names.IOREDIS), (names.OURS, None, names.REDIS_PY)
     rows = []
     for label, name, scenario, loads, callers in (

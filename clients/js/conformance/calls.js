@@ -8,18 +8,12 @@ const JSON_TYPE = { "Content-Type": "application/json" };
 export const limiter = (name) => ({ binding: "RATE_LIMITER", name });
 export const logger = (name) => ({ binding: "AUDIT_LOGGER", name });
 
-/**
- * Builds a POST with an arbitrary text body. `fields` are copied into the call. One such field is `tag`, a label by
- * which the rules in `rules.js` recognize the call.
- */
+/** Builds a POST with any text as its body. Set `fields.tag` to label the call, so that `rules.js` can match it. */
 export function post(object, path, body, fields = {}) {
   return { object, method: "POST", path, headers: JSON_TYPE, body, ...fields };
 }
 
-/**
- * Builds a valid rate limit check. The `check` field lets `view.js` work out whether the response's reset time belongs
- * to a new window, or to the window of an earlier check.
- */
+/** Builds a valid rate limit check. The `check` field is used only to normalize the response's reset time. */
 export function check(object, identifier, requests, windowMs, fields = {}) {
   const body = JSON.stringify({ identifier, config: { requests, windowMs } });
   return post(object, "/check", body, { check: { identifier, windowMs }, ...fields });
@@ -38,9 +32,8 @@ export function log(object, entry, fields = {}) {
 }
 
 /**
- * Builds an audit log query. workerd and tallykeep give the same entry different timestamps, so they need different
- * time filters. `startTime` and `endTime` may therefore be functions `(logs) => ms`, which are called separately with
- * the entries of each implementation.
+ * Builds an audit log query. workerd and tallykeep give the same entry different timestamps, so a time filter may be a
+ * function that computes the time from each server's own entries.
  */
 export function query(object, filters, fields = {}) {
   const body = (memory) => {

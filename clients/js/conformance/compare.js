@@ -5,7 +5,7 @@ import { Relation } from "./view.js";
 
 /**
  * Lists the differences between workerd's response (`original`) and tallykeep's (`ours`), each as
- * `{ where, original, ours }`. If one response lacks a field, its value is undefined.
+ * `{ where, original, ours }`. A missing field is reported as undefined.
  */
 export function compare(original, ours) {
   const found = [];
@@ -44,7 +44,7 @@ function compareTrees(where, a, b, note) {
   }
 }
 
-/** Formats a part of a response for printing in a message about a difference. */
+/** Converts a value from a response to a printable form. */
 export function show(value) {
   if (value === undefined || typeof value === "number" || typeof value === "string") return value;
   return value instanceof Relation ? `<${value}>` : writeJson(value);

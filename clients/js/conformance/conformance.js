@@ -43,8 +43,8 @@ async function play(sides, report, seed, index) {
     try {
       return await play(new Runner(sides, report, name), attempt);
     } catch (error) {
-      // If workerd and tallykeep have already responded differently in this episode, that difference may have caused
-      // the error. The difference is reported anyway, so ignore the error.
+      // An earlier mismatch between workerd and tallykeep may have caused this error. If the report already has a
+      // mismatch for this episode, ignore the error.
       if (report.hasUnexplained(name)) return;
       if (!(error instanceof Undecided)) throw new Error(`in ${name}`, { cause: error });
       if (attempt === ATTEMPTS_MAX) throw new Error(`the machine is too slow for ${name}`);

@@ -1,6 +1,4 @@
-/**
- * Builds the CSV export that tallykeep or the original Durable Object should produce from a list of normalized entries.
- */
+/** Builds the expected CSV exports of tallykeep and of the original Durable Object. */
 
 import { writeJson } from "./json.js";
 
@@ -10,8 +8,8 @@ const COLUMNS = ["id", "timestamp", "type", "action", "userId", "ip", "details"]
 export const STYLES = ["line ends", "quoted cells", "quoted details", "guarded formulas", "other members"];
 
 /**
- * Formats entries as CSV. `styles` lists the formatting differences of tallykeep to apply, so an empty list produces
- * the format of the original Durable Object.
+ * Formats entries as CSV. `styles` is a subset of `STYLES`. An empty list gives the original Durable Object's format,
+ * and the full list gives tallykeep's.
  */
 export function csv(entries, styles) {
   const has = (style) => styles.includes(style);
@@ -39,7 +37,7 @@ export function csv(entries, styles) {
   return has("line ends") ? [head, ...rows].map((line) => `${line}\r\n`).join("") : `${head}\n${rows.join("\n")}`;
 }
 
-/** Returns the formatting differences in `STYLES` that change the CSV of these entries. */
+/** Returns the `STYLES` that affect how these entries are formatted. */
 export function stylesOf(entries) {
   const all = csv(entries, STYLES);
   return STYLES.filter(

@@ -72,7 +72,8 @@ async function days(episode) {
   await run.call(query(object, {}));
   const entries = randomEntries(1, 12, random);
   await logEntries(episode, object, entries);
-  // This query records the timestamps that workerd and tallykeep assigned, because the time filters below need them.
+  // Query all entries, so that the runner learns their timestamps. The time filters below are built from those
+  // timestamps.
   await run.call(query(object, {}));
   for (let step = random.int(8, 20); step > 0; step--)
     await run.call(query(object, randomFilters(random, entries.length)));
@@ -105,7 +106,7 @@ function randomFilters(random, count) {
   return filters;
 }
 
-/** Queries time ranges that have both bounds, with the start never after the end. */
+/** Sends queries that set both `startTime` and `endTime`, where `startTime <= endTime`. */
 async function ranges(episode) {
   const { random, run, name } = episode;
   const object = logger(name("range"));
@@ -134,7 +135,7 @@ async function manyEntries(episode) {
   await run.call(get(object, "/export", { unordered: true }));
 }
 
-/** Exports CSV with no entries, plain cells, cells that need quoting, and formulas. */
+/** Tests CSV exports of plain text, text that needs quoting, and spreadsheet formulas. Some exports are empty. */
 async function csv(episode) {
   const { random, run, name } = episode;
   for (const texts of [TEXTS, QUOTED, FORMULAS, [...TEXTS, ...QUOTED, ...FORMULAS]]) {
@@ -164,8 +165,8 @@ async function bigExport(episode) {
 }
 
 /**
- * Logs entries that both workerd and tallykeep accept, but may store differently. Each entry goes to a separate Durable
- * Object, so that its difference does not appear in the queries for other entries.
+ * Logs valid entries that workerd and tallykeep may store differently. Each entry goes into a separate audit log, so
+ * that it can be compared on its own.
  */
 async function unusualEntries(episode) {
   const { random, run, name } = episode;
@@ -219,8 +220,8 @@ async function unusualEntries(episode) {
 }
 
 /**
- * Sends each kind of invalid entry. tallykeep rejects them, but the original Durable Object stores some. The two logs
- * then differ, so they are not read afterwards.
+ * Sends each kind of invalid entry. Only the responses are compared. The stored logs differ, because workerd accepts
+ * some entries that tallykeep rejects.
  */
 async function badEntries({ run, name }) {
   const object = logger(name("bad"));

@@ -86,8 +86,8 @@ async function shortWindows({ random, run, name, timeScale }) {
     await checks(random.int(1, 6));
     await run.waitForWindowEnd(object, identifier, windowMs);
     await checks(1);
-    // Reset the count, because the next round may pick a longer window. workerd would then resume the old count,
-    // whereas tallykeep would start a new one. `growingWindows` tests that difference separately.
+    // Reset the count, because the next round may raise `windowMs`. workerd and tallykeep treat an existing count
+    // differently in that case (see `growingWindows`).
     await run.call(reset(object, identifier));
   }
 }
@@ -105,8 +105,8 @@ async function shrinkingWindows({ random, run, name, timeScale }) {
 }
 
 /**
- * Raises `windowMs` after a rate limit window has ended. workerd then resumes the old count, whereas tallykeep starts a
- * new one, so the count is reset afterwards to make them agree again.
+ * Raises `windowMs` after a rate limit window has ended. workerd resumes the old count, whereas tallykeep starts from
+ * zero. A reset then makes the two counts equal again.
  */
 async function growingWindows({ random, run, name, timeScale }) {
   const object = limiter(name("grow"));
@@ -209,8 +209,8 @@ async function routes({ random, run, name }) {
       tag: "other method",
     });
   }
-  // The original Durable Object may have counted a request with the wrong method, which tallykeep rejected. Reset the
-  // count, so that both agree again.
+  // tallykeep rejected the requests above, but the original Durable Object may have counted one. A reset makes the two
+  // counts equal again.
   await run.call(reset(object, "r"));
   for (const path of ["/", "/check/", "/Check", "/%63heck", "//check", "/check/x", "/x", "/check%20"]) {
     await run.call({ ...valid, check: undefined, path, tag: "unknown path" });
@@ -225,8 +225,8 @@ async function routes({ random, run, name }) {
 }
 
 /**
- * Sends checks with idempotency keys. workerd ignores the keys, so it counts checks that tallykeep deduplicates or
- * rejects. Each case has its own identifier, so that the differing counts do not affect the next case.
+ * Sends checks with idempotency keys. Only tallykeep honours the keys, so its counts diverge from workerd's. Each case
+ * therefore starts with a new identifier.
  */
 async function keys({ random, run, name }) {
   const object = limiter(name("keys"));

@@ -47,7 +47,7 @@ const NAMES = [
   "__proto__",
 ];
 
-/** Addresses limiters with unusual names through `idFromName`, `idFromString` and `getByName`. */
+/** Tests unusual object names with `idFromName`, `idFromString` and `getByName`. */
 async function names({ random, run, name }) {
   const identifier = name("id");
   for (const value of NAMES.filter(() => random.chance(0.5))) {
@@ -87,7 +87,7 @@ async function uniqueIds({ random, run }) {
   }
 }
 
-/** Sends calls that should not reach an object, such as a call with an id from another namespace. */
+/** Tests object names and ids that tallykeep rejects, such as an empty name or an id from another namespace. */
 async function unreachable({ run, name }) {
   const at = (value, more) => run.call(check(limiter(value), name("path"), 2, 60_000, { check: undefined, ...more }));
   await at("", { by: "path", tag: "empty name" });

@@ -7,10 +7,7 @@ import { Random } from "./random.js";
 
 const EPISODES = { ...limiterEpisodes, ...auditEpisodes, ...objectEpisodes };
 const NAMES = Object.keys(EPISODES);
-/**
- * Each kind of episode (call sequence) first runs once. Further episodes are picked at random with these weights.
- * Unlisted kinds have a weight of 1, because they mostly send fixed input, and repeating them adds little coverage.
- */
+/** How often each kind of episode (call sequence) is picked, relative to the others. The default weight is 1. */
 const WEIGHTS = {
   longWindows: 8,
   shortWindows: 6,
@@ -38,8 +35,8 @@ export function episode(seed, index) {
 }
 
 /**
- * Returns a function that generates unique names containing `suffix`. Each attempt at an episode has its own suffix, so
- * it never sees the Durable Objects of another attempt.
+ * Returns a function that generates unique names containing `suffix`. A retried episode gets a new suffix, so that it
+ * starts with empty Durable Objects.
  */
 function names(suffix) {
   let count = 0;

@@ -1,8 +1,8 @@
 /**
  * Remembers the rate limit windows and audit entries that one implementation (workerd or tallykeep) has returned.
  *
- * The two implementations assign different times and ids, so these values cannot be compared directly. Instead, the
- * comparison looks up which window or entry a value belongs to, and checks that both responses mean the same one.
+ * The two implementations assign different times and ids. With this record, the test can check that two different
+ * values refer to the same window or entry.
  */
 
 /** The tolerated difference between the clock of this process and that of workerd or tallykeep. */
@@ -25,8 +25,8 @@ export class Memory {
   }
 
   /**
-   * Records the rate limit window that a response reported. A change of `windowMs` can give the same window several end
-   * times, in which case the latest is kept.
+   * Records the identifier's current rate limit window. If the same window is recorded twice with different end times,
+   * the later end time is kept.
    */
   recordWindow(object, identifier, startMs, endMs) {
     const old = this.window(object, identifier);
@@ -39,8 +39,8 @@ export class Memory {
   }
 
   /**
-   * Records a logged entry. workerd and tallykeep give the same entry different ids, so the comparison identifies it by
-   * `label`, which is the same for both.
+   * Records a logged entry. workerd and tallykeep give the same entry different ids, so entries are matched by `label`
+   * instead.
    */
   recordEntry(object, label, id, sentMs, receivedMs) {
     const log = { label, id, sentMs, receivedMs, timeMs: undefined };

@@ -1,7 +1,6 @@
 /**
- * The rate limiter and audit logger that run in workerd, and with which tallykeep is compared. They reproduce the
- * behaviour of the original classes from the Durable Objects Guide, including the defects listed in
- * `docs/reference/compatibility.md`.
+ * The reference rate limiter and audit logger, which run in workerd. They behave like the original classes from the
+ * Durable Objects Guide, and have the same defects (see `docs/reference/compatibility.md`).
  */
 
 const DAY_MS = 24 * 60 * 60 * 1000;
@@ -19,7 +18,7 @@ export class RateLimiter {
   async fetch(request) {
     const { pathname } = new URL(request.url);
     if (pathname !== "/check" && pathname !== "/reset") return notFound();
-    // The method is ignored, so a PUT with a valid body is applied too.
+    // The HTTP method is ignored, so a PUT works like a POST.
     try {
       const { identifier, config } = await request.json();
       return await (pathname === "/check"
@@ -38,7 +37,7 @@ export class RateLimiter {
     const allowed = !(window.count >= requests);
     if (allowed) {
       window.count += 1;
-      // The request is counted even if a non-numeric `windowMs` then makes `setAlarm` throw.
+      // The count is stored first, so the request stays counted even if `setAlarm` throws.
       await this.storage.put(key, window);
       await this.storage.setAlarm(resetTime + 10_000);
     }

@@ -19,8 +19,8 @@ export async function perform(env, { object, by = "name", method, path, headers,
     const stub = getStub(env, object, by);
     const response = await stub.fetch(`https://conformance${path}`, { method, headers, body });
     const responseHeaders = Object.fromEntries(response.headers);
-    // If the test set no idempotency key, the client generated one. `Idempotency-Replayed` then only means that the
-    // client resent a slow request. That depends on timing, so remove the header before the comparison.
+    // The client may resend any slow request, so `Idempotency-Replayed` can appear by chance. Keep that header only if
+    // the test set its own idempotency key.
     if (headers?.["Idempotency-Key"] === undefined) delete responseHeaders["idempotency-replayed"];
     return {
       id: stub.id.toString(),

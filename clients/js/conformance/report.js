@@ -1,6 +1,6 @@
 /**
- * Counts the calls that were sent to workerd and tallykeep, and collects the differences between their responses that
- * no rule in `rules.js` permits.
+ * Counts the calls sent to workerd and tallykeep, and collects unexpected differences between their responses.
+ * `rules.js` defines which differences are expected.
  */
 
 import { show } from "./compare.js";
@@ -35,14 +35,12 @@ export class Report {
     for (const row of new Set([...rules].map((rule) => rule.row))) this.rows.set(row, (this.rows.get(row) ?? 0) + 1);
   }
 
-  /** Returns true if a call of this episode (call sequence) caused a difference that no rule permits. */
+  /** Returns true if an unexpected difference was found in this episode (call sequence). */
   hasUnexplained(episode) {
     return this.unexplained.some(({ exchange }) => exchange.episode === episode);
   }
 
-  /**
-   * Maps each table row of compatibility.md to the number of calls that showed the difference documented in that row.
-   */
+  /** The number of calls that showed each documented difference. The keys name the table rows of compatibility.md. */
   rows = new Map();
 
   /** The rules that never matched. */
@@ -57,8 +55,7 @@ export class Report {
 }
 
 /**
- * Returns true if the rule permits the difference. A rule may throw if a response lacks the fields that the rule reads,
- * which counts as not permitting the difference.
+ * Returns true if the rule permits the difference. A malformed response can make the rule throw, which counts as false.
  */
 function explains(rule, difference, exchange) {
   try {
@@ -83,7 +80,7 @@ export function groupExchanges(unexplained) {
   return [...found.values()];
 }
 
-/** Formats a call and its two responses, for a difference that no rule permits. */
+/** Builds the failure message for an unexpected difference. The message shows the call and both responses. */
 export function explain({ exchange: { episode, call, bodies, original, ours }, differences }) {
   const { binding, name, id } = call.object;
   const truncate = (value) => {

@@ -36,8 +36,8 @@ function isProblem({ status, headers, body }, expected, code, method) {
 }
 
 /**
- * Builds a rule for calls that are labelled with one of `tags`. The rule matches if the original Durable Object
- * responds with one of `statuses`, while tallykeep rejects the call with `status` and the error `code`.
+ * Builds a rule for calls that tallykeep must reject with `status` and the error `code`. `tags` selects the calls, and
+ * `statuses` lists the HTTP statuses that workerd may return for them.
  */
 function rejectionRule(row, tags, statuses, status, code) {
   const explains = (_, { call, original, ours }) =>
@@ -55,8 +55,8 @@ function extraHeaderRule(row, name, value = /./) {
 }
 
 /**
- * Builds a rule for calls that are labelled with one of `tags`. It permits a difference in the part of the response
- * that matches `where`, such as `body.remaining`, provided that `predicate` returns true.
+ * Builds a rule that permits a difference if the call has one of `tags`, the regex `where` matches the difference's
+ * location (such as `body.remaining`), and `predicate` returns true.
  */
 function differenceRule(row, tags, where, predicate = () => true) {
   const explains = (difference, exchange) =>
@@ -225,8 +225,8 @@ export const RULES = [
     "invalid_field",
   ),
   rejectionRule(rowName(CHECK, "`windowMs` missing, or a string"), "windowMs missing", [400], 400, "invalid_field"),
-  // The previous check was invalid. The original Durable Object counted it despite rejecting it, but tallykeep did not.
-  // So in this check, the original reports an earlier window and one request fewer remaining.
+  // workerd counts a check without `windowMs`, although it returns an error. tallykeep does not count it. The next
+  // valid check therefore gets a different `remaining` and `resetTime` from each server.
   differenceRule(
     rowName(CHECK, "`windowMs` missing, or a string"),
     "after windowMs missing",

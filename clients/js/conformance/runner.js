@@ -38,12 +38,11 @@ export class Runner {
     const [original, ours] = sent.map((responses, index) =>
       responses.sort(byRemaining).map((response) => normalize(this.#sides[index], call, response)),
     );
-    // Unlike `call`, this method does not detect a rate limit window that ends during the calls. That is safe, because
-    // bursts use windows of at least a minute.
+    // Assume that the rate limit window did not end during the burst. The tests use windows of at least a minute.
     for (let index = 0; index < count; index++) this.#compareAndReport(call, original[index], ours[index]);
   }
 
-  /** Sends different calls concurrently, and compares the two responses to each. */
+  /** Sends all `calls` concurrently. For each call, compares workerd's response with tallykeep's. */
   async together(calls) {
     const sent = await this.#both((side) => Promise.all(calls.map((call) => send(side, call))));
     calls.forEach((call, index) => {
@@ -52,7 +51,7 @@ export class Runner {
     });
   }
 
-  /** Waits until the identifier's window of `windowMs` has ended in both workerd and tallykeep. */
+  /** Waits until the identifier's rate limit window has ended in both workerd and tallykeep. */
   async waitForWindowEnd(object, identifier, windowMs) {
     const starts = this.#sides.map(({ memory }) => memory.window(object, identifier)?.startMs ?? 0);
     await sleepUntil(Math.max(...starts) + windowMs + SLACK_MS);
@@ -92,7 +91,7 @@ export class Runner {
       ours: ours.view,
       bodies: [original.body, ours.body],
       exported: this.#sides.map(({ memory }) => memory.exported(call.object)),
-      // The rate limit window that tallykeep last reported for this identifier before this call.
+      // The identifier's rate limit window in tallykeep, as it was before this call.
       window: ours.before,
       sentMs: ours.sentMs,
     });

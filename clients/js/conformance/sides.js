@@ -44,8 +44,8 @@ function ourSide(endpoints) {
 }
 
 /**
- * Sends a call with the object's name in the URL path, to test how the server handles unusual names. This bypasses the
- * client, because the client would replace such a name with the object's id.
+ * Sends a call with the object's name in the URL path. Uses plain `fetch`, because tallykeep-client would replace an
+ * unusual name with the object's id, and the server would never see the name.
  */
 async function byPath(endpoint, env, { object, method, path, headers, body }) {
   const url = `${endpoint}/do/${object.binding}/name/${encodeURIComponent(object.name)}${path}`;

@@ -13,8 +13,8 @@ import { SLACK_MS } from "./memory.js";
 const TRANSPORT = ["connection", "content-length", "keep-alive", "transfer-encoding"];
 
 /**
- * A placeholder for a time or an id, whose literal value differs between workerd and tallykeep. It lists what the value
- * may mean, such as "time of log-3". Two placeholders are equal if they have a description in common.
+ * A placeholder for a time or an id that differs between workerd and tallykeep. `descriptions` lists the value's
+ * possible meanings, such as "time of log-3". Two placeholders are equal if they share a description.
  */
 export class Relation {
   constructor(descriptions) {
@@ -33,8 +33,8 @@ export class Relation {
 }
 
 /**
- * Normalizes a response, and records the rate limit windows and audit entries that it mentions in `memory`. `sent`
- * gives the start and end time of the call as `{ sentMs, receivedMs }`.
+ * Normalizes a response, and updates `memory` with the response's rate limit windows and audit entries. `sent` gives
+ * the call's start and end time as `{ sentMs, receivedMs }`.
  */
 export function view(response, call, memory, sent) {
   if (response.threw !== undefined) return { threw: response.threw };
@@ -59,8 +59,8 @@ function body({ headers, body: text }) {
 const numberOf = (tree) => (tree?.text === undefined ? NaN : Number(tree.text));
 
 /**
- * Replaces the clock-dependent `resetTime` and `retryAfter` with descriptions, so that responses can be compared. If
- * `retryAfter` does not match the time until `resetTime`, it stays a number, and so shows up as a difference.
+ * Replaces `resetTime` and `retryAfter` with placeholders, because their values depend on the clock. A `retryAfter`
+ * that is inconsistent with `resetTime` is left unchanged, so that the comparison reports it.
  */
 function viewCheck(normalized, { object, check: { identifier, windowMs } }, memory, { sentMs, receivedMs }) {
   if (!(normalized.body instanceof Members) || (normalized.status !== 200 && normalized.status !== 429)) return;
@@ -81,8 +81,7 @@ function viewCheck(normalized, { object, check: { identifier, windowMs } }, memo
   if (header !== undefined && Number.isFinite(resetMs) && header === new Date(resetMs).toISOString()) {
     normalized.headers["x-ratelimit-reset"] = "as resetTime";
   }
-  // A denied check reports a reset time, but does not start a rate limit window. So record the window only if the check
-  // was allowed, or if an earlier check started that window.
+  // A denied check (429) never starts a rate limit window, so it may only update a window that is already recorded.
   const isKnown = startMs === memory.window(object, identifier)?.startMs;
   if (normalized.status === 200 || isKnown) memory.recordWindow(object, identifier, startMs, resetMs);
 }
@@ -138,8 +137,8 @@ function viewEntry(entry, memory) {
 }
 
 /**
- * Returns true if `timeMs` can be the timestamp of this audit entry. If an earlier response reported the timestamp,
- * `timeMs` must equal it. Otherwise, `timeMs` must lie between the start and end of the call that logged the entry.
+ * Returns true if `timeMs` matches the audit entry's timestamp. If the timestamp is not known yet, accepts any time
+ * during the call that logged the entry.
  */
 function isTimeOf(log, timeMs) {
   if (log.timeMs !== undefined) return log.timeMs === timeMs;

@@ -1,4 +1,4 @@
-/** Tests how the client batches, queues and resends audit entries, and prints undeliverable entries to the console. */
+/** Tests the batching, queueing and resending of audit entries, and the console output for undeliverable entries. */
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";

@@ -1,7 +1,4 @@
-/**
- * Tests Durable Object bindings with non-default names on a real node, using API tokens that may access only those
- * bindings.
- */
+/** Tests custom-named Durable Object bindings against a real node. The API tokens are restricted to those bindings. */
 
 import assert from "node:assert/strict";
 import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";

@@ -14,7 +14,8 @@ const check = (identifier, requests, windowMs = 3_600_000) => post({ identifier,
 const cluster = await installCluster(test, 3);
 
 test("Durable Object stubs send checks to the correct object in a real cluster", async (t) => {
-  // Without a wrangler file, the nodes derive object ids from the cluster's name, so `scriptName` must be that name.
+  // The client derives object ids from `scriptName`. These nodes derive them from the cluster's name, "tallykeep", so
+  // the two names must match.
   const env = durableObjects({ url: cluster.url, scriptName: "tallykeep", timeoutMs: 30_000 });
   const { RATE_LIMITER } = env;
 
@@ -41,7 +42,10 @@ test("Durable Object stubs send checks to the correct object in a real cluster",
   });
 });
 
-/** Repeats `call` in `concurrency` loops until `shouldStop()`. Returns all results, or throws the first error. */
+/**
+ * Runs `concurrency` loops at once. Each repeats `call` until `shouldStop()` is true. Returns all results, or throws
+ * the first error.
+ */
 async function generateLoad(concurrency, shouldStop, call) {
   const results = [];
   const runLoop = async () => {
@@ -108,7 +112,7 @@ for (const [description, signal, repair] of [
       failures.calls.map((call) => call.arguments),
       [],
     );
-    // A repeated remaining count would mean that a check was not counted. Audit entry ids must not repeat either.
+    // If two checks returned the same `remaining`, one of them was not counted. Audit entry ids must be unique too.
     assert.equal(new Set(remaining).size, remaining.length);
     assert.equal(new Set(ids).size, ids.length);
     // The final count must equal the number of checks, which shows that no retried check was counted twice.

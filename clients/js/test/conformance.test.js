@@ -22,8 +22,8 @@ test("the conformance rules match the differences listed in docs/reference/compa
 });
 
 /**
- * Runs the conformance comparison on canned responses of workerd (`original`) and tallykeep (`ours`). Returns where
- * they differ, such as `body.remaining`, leaving out the differences that a rule permits.
+ * Compares canned responses of workerd (`original`) and tallykeep (`ours`). Returns the location of each unexpected
+ * difference, such as `body.remaining`.
  */
 async function differences(calls, original, ours) {
   const sideOf = (responses) => ({ memory: new Memory(), send: async () => responses.shift() });
@@ -121,8 +121,7 @@ test("the conformance comparison detects changed, missing and duplicate entries 
     query(logger("a"), {}),
     get(logger("a"), "/export"),
   ];
-  // Freeze the clock. The comparison accepts an entry's timestamp only if it lies between the start and end of the call
-  // that logged the entry.
+  // Freeze the clock, so that the timestamp in the canned responses equals the time at which the entry is logged.
   const timestamp = Date.now();
   t.mock.method(Date, "now", () => timestamp);
   const page = (...entries) => json(200, { entries, count: entries.length });

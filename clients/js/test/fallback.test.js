@@ -129,7 +129,8 @@ test("during an outage, checks are decided locally without waiting, until a back
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
   assert.deepEqual(lines(), [`tallykeep: a check got no decision: ${reason}`]);
   await waitFor("the probe has arrived", () => probes.length === 1);
-  // Advance the clock by 10 s. The client must not send a second recovery probe while the first is still in flight.
+  // The client has sent a probe to find out whether the node has recovered. While that probe is unanswered, the client
+  // must not send another, even 10 s later.
   advance(10_000);
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
   assert.deepEqual(lines().slice(1), [`tallykeep: 100 checks got no decision: ${reason}`]);
@@ -165,8 +166,8 @@ test("during an outage, the client enforces each customer's cached limits", asyn
   await changeAndCheck("evil", { block: { expiresTime } });
   await changeAndCheck("former", { plan: "gold" });
   await changeAndCheck("former", { remove: ["plan"] });
-  // Raise the gold plan's limit to 5. The client learns this from the response for the customer "trial", and must apply
-  // it to every customer on that plan.
+  // Raise the gold plan's limit to 5, and then make a request for only one gold customer. The client must cache the new
+  // limit for all gold customers.
   await putPlan("gold", { requests: 5 });
   const overrides = { "10m": { requests: 6, expiresTime } };
   await send("POST", "/terms", { type: "api", identifier: "trial", plan: "gold", overrides });
@@ -269,7 +270,7 @@ test("during an outage, a flood of identifiers uses bounded memory, and existing
   const collect = vm.runInNewContext("gc");
   const client = await createOfflineClient(t);
   let nowMs = Date.now();
-  // Replace the function by hand, because a mock would record each call and distort the memory measurement.
+  // Replace `Date.now` by hand, because a mock would record each call and distort the memory measurement.
   const { now } = Date;
   Date.now = () => nowMs;
   t.after(() => (Date.now = now));
@@ -278,8 +279,8 @@ test("during an outage, a flood of identifiers uses bounded memory, and existing
     for (let index = 0; index < count; index++)
       await client.check({ identifier: `${name}${index}`, type: "flood", limits });
     collect();
-    // The test runner keeps data about each promise, and frees it one event loop turn after the promise is garbage
-    // collected. Wait for that turn and collect again, so that this data is not measured.
+    // Collect garbage again after one event loop turn. The test runner needs that turn to free its own record of each
+    // promise.
     await new Promise(setImmediate);
     collect();
     return process.memoryUsage().heapUsed;
@@ -290,7 +291,7 @@ test("during an outage, a flood of identifiers uses bounded memory, and existing
   // Without a memory bound, the counts of 100,000 more identifiers would take over 10 MB.
   assert.ok((await flood("b", 100_000, short)) - fullBytes < 3_000_000);
   assert.deepEqual([await passed("early"), await passed("late")], [0, 2]);
-  // Advance the clock until the counters of the flooding identifiers expire, which frees space for new counters.
+  // Let the counters that `flood` created expire, to free space for new counters.
   nowMs += short.windowMs;
   assert.deepEqual([await passed("early"), await passed("late")], [0, 0]);
   assert.equal(
@@ -359,8 +360,8 @@ test("the client decides a reservation locally if a retried request finds that i
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const { counted, reservation } = await client.reserve({ identifier: "a", type: "api", limits: LIMIT });
   assert.deepEqual([counted, reservation.id], [false, "local"]);
-  // With an explicit idempotency key, an earlier call may already have used the expired reservation. The client must
-  // therefore throw, instead of granting a second reservation locally.
+  // A call with an explicit idempotency key may repeat an earlier call, whose reservation was already used. The client
+  // must throw instead of granting a second reservation.
   const repeated = client.reserve({ identifier: "a", type: "api", limits: LIMIT, idempotencyKey: "mine" });
   await assert.rejects(repeated, { code: "reservation_expired" });
   assert.deepEqual(await client.check({ identifier: "a", type: "api", limits: LIMIT }), COUNTED);
@@ -386,8 +387,8 @@ test("during an outage, the client switches to a customer's next cached limit wh
 });
 
 /**
- * Returns a client that has cached `policies`. Its node fails all later requests, so the client decides all further
- * checks locally.
+ * Returns a client that has cached `policies`. The fake node fails every request after the first, so the client decides
+ * all further checks locally.
  */
 async function createClientWithPolicies(t, policies, options) {
   captureErrors(t);
@@ -418,8 +419,7 @@ test("a denial during an outage has a retry delay of at most a second if a retry
     [{ type: "sold", cost: { tokens: 11 } }, 1_000],
     [{ type: "prepaid" }, 1_000],
     [{ type: "sold", identifier: "paused", cost: 2 }, 1_000],
-    // The cost exceeds `fallbackLimit`, but the client does not know this type's real limit, which may be higher. So a
-    // retry may succeed after the outage.
+    // `fallbackLimit` denies this check. Expect a retry delay, because the cluster's real limit may be higher.
     [{ type: "unknown", cost: 3 }, 1_000],
     [{ type: "sold", identifier: "banned" }],
     [{ type: "sold", cost: { calls: 6 } }],

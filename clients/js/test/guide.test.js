@@ -65,7 +65,7 @@ test("code samples written for Durable Objects run unchanged", async (t) => {
     const denied = await checkWithStub(env, "gamma", "user-123", config);
     assert.deepEqual([denied.allowed, denied.remaining], [false, 0]);
     assert.equal(denied.resetTime, allowed.resetTime);
-    // `checkRateLimit` shares the count that the stub has just used up, so this check is denied.
+    // `checkRateLimit` and the stub share one counter. The stub has exhausted the limit, so this check is denied.
     assert.equal((await checkRateLimit(env, "user-123", "gamma", config)).allowed, false);
   });
 

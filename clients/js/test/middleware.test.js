@@ -117,8 +117,8 @@ test("the middleware passes errors to next(), because Express 4 ignores rejected
 });
 
 /**
- * Maps each framework to a function that starts an application. That function installs one rate limit middleware per
- * options object. It returns `get(plan)`, which sends a request with `plan` in the `X-Plan` header.
+ * Starts a test application for each framework. Each item of `all` configures one rate limit middleware. The result is
+ * a function that sends a request to the application.
  */
 const servers = {
   Express: async (t, ...all) => {
@@ -140,7 +140,7 @@ const servers = {
   },
 };
 
-/** Returns the status of a response, and its headers about rate limits. */
+/** Returns a response's status and rate limit headers. */
 function summarize({ status, headers }) {
   return { status, ...Object.fromEntries([...headers].filter(([name]) => /ratelimit|retry/.test(name))) };
 }
@@ -246,7 +246,7 @@ for (const [name, start] of Object.entries(servers)) {
 
   test(`${name}: with two middlewares, Retry-After is long enough for both exhausted limits to recover`, async (t) => {
     const client = new Client({ url: cluster.url });
-    // The token bucket refills one token per hour, so Retry-After must be one hour, not the full window of two.
+    // The bucket gains one token per hour, so Retry-After must be one hour, although the window is two hours long.
     const limits = { requests: 2, windowMs: 7_200_000, algorithm: "token-bucket" };
     const login = { ...createOptions(client, "login", 1), message: ({ retryAfter }) => `${retryAfter}` };
     const get = await start(t, { ...createOptions(client, "api"), limits }, login);

@@ -70,8 +70,8 @@ async function readVisits() {
 }
 
 /**
- * Starts the Worker as it is before the migration, with native Durable Objects. Its clock runs a day behind until
- * `/midnight` is requested, so that it writes an audit log for yesterday that the test can import.
+ * Starts the old Worker, which uses native Durable Objects. The test needs an audit log from yesterday to import, so
+ * the Worker's clock runs a day behind until the test requests `/midnight`.
  */
 async function startOldWorker(t, source) {
   const main = `
@@ -111,7 +111,7 @@ async function buildNewWorker(directory, source, ca) {
   await promisify(execFile)("npx", ["--no", ...build.split(" ")], { cwd: directory });
 }
 
-/** Returns the number of allowed requests of each address. */
+/** Counts the allowed requests for each IP address. */
 function countAllowed(requests) {
   const counts = new Map();
   for (const { ip, status } of requests) counts.set(ip, (counts.get(ip) ?? 0) + (status === 200 ? 1 : 0));
@@ -119,15 +119,15 @@ function countAllowed(requests) {
 }
 
 test("migrating a Worker under load by following moving-in.md enforces its limits and loses no audit entry", async (t) => {
-  // The directory is inside the package, so that imports of `tallykeep-client` resolve to it.
+  // Work inside the package's directory, so that `tallykeep-client` can be imported by name.
   const home = await mkdtemp(resolve("./.work-"));
   t.after(() => rm(home, { recursive: true, force: true }));
   const repository = join(home, "tallykeep");
   await mkdir(repository);
   const variables = { FIXTURE: resolve("../../../tests/support/installed.sh") };
   /**
-   * Runs the shell code block of moving-in.md that contains `text`. Adds `--all --json` to each `tallykeep query`
-   * command, so that the test can parse the complete result.
+   * Finds the code block that contains `text` in moving-in.md, and runs the block in bash. Adds `--all --json` to each
+   * `tallykeep query` command, so that the test can parse the complete result.
    */
   const runBlock = async (text, own) => {
     const program = `tallykeep() { [ "$1" != query ] || set -- "$@" --all --json; "$FIXTURE" "$CLUSTER" run "$@"; }`;
@@ -160,8 +160,8 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   };
   let next = 0;
   /**
-   * Replays the next `count` lines of the access log, alternating between `workers`. While the promise `meanwhile` is
-   * pending, the replay slows down, so that requests keep arriving during that operation.
+   * Replays the next `count` lines of the access log, alternating between `workers`. The replay runs slowly while the
+   * optional promise `meanwhile` is pending.
    */
   const serve = async (workers, count, meanwhile) => {
     const [first, end] = [served.length, Math.min(next + count, visits.length)];
@@ -190,7 +190,7 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   const source = await read("support/gate.js");
   const old = await startOldWorker(t, source);
   variables.OLD_WORKER = old.url;
-  /** Waits until the old Worker has logged all its requests, and returns the days on which it may have logged. */
+  /** Waits until the old Worker has logged all its requests. Returns the dates of its daily audit logs. */
   const waitUntilIdle = () =>
     waitFor("the old Worker has logged its requests", async () => {
       const days = [...new Set([yesterday, today, dayOf(Date.now())])];
@@ -234,8 +234,8 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   await serve(moved, share(0.15), importRemainingDays());
   await old.end();
 
-  // The flooding client must get one limit in total, although it forges its address header and calls both Worker
-  // processes. It has already used one request above.
+  // The two Worker processes share one limit for the address FLOODER. One request from that address was counted above,
+  // so LIMIT - 1 remain.
   assert.equal(countAllowed(await flood(moved)).get(FLOODER), LIMIT - 1);
   assert.equal(await countSearches(moved), LIMIT);
   for (const worker of moved) assert.doesNotMatch(worker.output(), /tallykeep:/);
@@ -246,8 +246,7 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   assert.equal(await countSearches(moved), PROCESSES * LIMIT);
   await cluster.start(...machines);
   for (const worker of moved) {
-    // During the outage, each Worker counted locally, with a new reset time. Once a Worker returns the reset time from
-    // before the outage, it must be using the cluster again.
+    // Wait until the Worker uses the cluster again. Only the cluster returns the same reset time as before the outage.
     await waitFor("the cluster decides", async () => (await visit(worker, { ip: FLOODER, path: "/" })).reset === reset);
   }
   const allowedInOutage = countAllowed(outage);
@@ -265,8 +264,7 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
 
   const entries = await waitFor("every request is in the log", async () => {
     const outputs = await Promise.all(remainingDays.map((day) => runBlock("tallykeep query", { day })));
-    // If the test ran past midnight, it has run the query commands for two days. Each output includes all entries of
-    // the new Worker, so remove the duplicates.
+    // If the test ran past midnight, there is one output for each day. The two outputs overlap, so remove duplicates.
     const [first, second = []] = outputs.map((output) => output.trimEnd().split("\n"));
     const all = [...first, ...second.filter((line) => !first.includes(line))];
     return all.length >= served.length && all.map((line) => JSON.parse(line));

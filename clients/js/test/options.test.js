@@ -8,7 +8,7 @@ const VALID = { endpoints: ["http://127.0.0.1:7001"] };
 test("durableObjects returns only RATE_LIMITER and AUDIT_LOGGER by default", () => {
   const env = { OTHER: "x", ...durableObjects(VALID) };
   assert.deepEqual(Object.keys(env), ["OTHER", "RATE_LIMITER", "AUDIT_LOGGER"]);
-  // This id must not change, because the server and workerd derive the same id from the name.
+  // The client must derive the same id from this name as the server and workerd do.
   assert.equal(
     env.RATE_LIMITER.idFromName("wix:a").toString(),
     "e318b287ece8fa9ceb8725ac41cc8c6f64201c41d6af06be1188c03425065f4c",

@@ -190,7 +190,7 @@ test("a check throws on a configuration error instead of failing open", async (t
       retryable: false,
     });
   }
-  // These responses come from a server other than tallykeep, or from a path outside the API.
+  // Simulate a client whose URL points at something other than the tallykeep API.
   for (const handler of [
     (_, response) => response.end("<h1>"),
     (_, response) => json(response, 200, { ok: true }),
@@ -336,8 +336,7 @@ test("the IETF draft headers report each limit's name, remaining quota and reset
   assert.deepEqual(standard(allowed, LIMIT), ['"api";q=100;w=60', '"api";a=99;w=42']);
   assert.deepEqual(standard(allowed, { requests: 100, window: 60_000 }), standard(allowed, LIMIT));
   assert.deepEqual(standard(denied, { ...LIMIT, name: "burst" }), ['"burst";q=100;w=60', '"burst";a=0;w=1']);
-  // If a check uses a policy stored in the cluster, the caller has no limits to pass to `rateLimitHeaders`. The
-  // `RateLimit-Policy` header describes those limits, so it is omitted.
+  // If the caller passes no limits, the `RateLimit-Policy` header is omitted.
   assert.deepEqual(standard(allowed), [undefined, '"api";a=99;w=42']);
   const limits = [
     { name: null, limit: 100, ...allowed },

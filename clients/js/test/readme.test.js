@@ -30,7 +30,7 @@ test("every code block in the README is JavaScript that these tests run, expecte
 
 test("the README's code samples run against a real node", async (t) => {
   const cluster = await installCluster(t);
-  // The directory is inside the package, so that imports of `tallykeep-client` resolve to it.
+  // Work inside the package's directory, so that `tallykeep-client` can be imported by name.
   const directory = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
   t.after(() => rm(directory, { recursive: true, force: true }));
 

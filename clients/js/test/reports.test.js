@@ -16,7 +16,7 @@ import { captureErrors } from "./support/console.js";
 import { deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
 import { waitFor } from "./support/wait.js";
 
-/** Responds with a 503 whose `Retry-After` exceeds the deadline, so that the call fails immediately. */
+/** Responds with a 503. `Retry-After` exceeds the client's timeout, so the client gives up instead of retrying. */
 const fail = (response, code) => problem(response, 503, code, { "Retry-After": "600" });
 
 test("the client stops resending usage five minutes after an attempt with an unknown outcome", async (t) => {

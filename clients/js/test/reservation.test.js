@@ -35,7 +35,7 @@ test("checkAll counts either all of its checks or none", async (t) => {
       [false, 1],
     ],
   );
-  // A plain `check` must see the request that `checkAll` counted for the company.
+  // `check` and `checkAll` share the company's count. Each has now used one of the three allowed requests.
   assert.equal((await client.check({ identifier: "company", type: "api", limits: company.limits })).remaining, 1);
   for (const cost of [3, -1])
     assert.equal((await client.checkAll({ checks: [company, { ...user, cost }] })).allowed, false);
@@ -194,7 +194,7 @@ test("client methods throw a TypeError for invalid arguments", async () => {
   }
 });
 
-/** Returns the billed total of each limit. It requests one billing period per page, to exercise pagination. */
+/** Returns the total billed usage for each limit. Reads one billing period per page, to exercise pagination. */
 async function readTotals(client, identifier, type) {
   const totals = {};
   let cursor;
@@ -296,8 +296,8 @@ test("billed usage includes the requests that the client allowed while all nodes
   await cluster.signal(1, "SIGKILL");
   const running = new Client({ url: cluster.url, timeoutMs: 1_000 }).reservation(id);
   await assert.rejects(running.commit({ large: 1_000 }));
-  // The first check after the kill may be sent on the dead connection. The client cannot tell whether the node counted
-  // that check, so it never bills it. Use a cost of 0, so that the expected totals do not depend on this.
+  // The first check after the kill may use the dead connection, and then goes unbilled. Give that check a cost of 0, so
+  // that it cannot affect the totals.
   await use(0);
   const repeated = await reserve(4);
   await repeated.commit({ large: 2 });

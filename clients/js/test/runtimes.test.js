@@ -36,8 +36,8 @@ test.after(() => rm(directory, { recursive: true, force: true }));
 const caches = { DENO_DIR: directory, DENO_NO_UPDATE_CHECK: "1", BUN_RUNTIME_TRANSPILER_CACHE_PATH: "0" };
 const env = { ...process.env, TALLYKEEP_URL: cluster.url, NO_PROXY: "*", ...caches };
 /**
- * The time limit for each request to the test application. It is shorter than the client's 120 s timeout in `tryAll`,
- * so the test fails if the client waits for that timeout after a refused connection.
+ * How long a test waits for the application. This is shorter than the client's 120 s timeout, so the test fails if the
+ * client keeps retrying a refused connection.
  */
 const TIME_LIMIT_MS = 60_000;
 
@@ -88,7 +88,7 @@ async function call(routeUrl, body, limitMs = TIME_LIMIT_MS) {
 
 /** Runs each scenario in a separate request, and then restarts the leader if a scenario has killed it. */
 async function runScenarios(t, serverUrl) {
-  // Look up the leader now. A lookup during the scenario could delay the kill until no calls are in flight.
+  // Look up the leader in advance, so that it can be killed quickly, while calls are still in flight.
   const leader = await cluster.leader();
   const killer = await startFakeNode(t, async (_, response) => {
     await cluster.signal(leader, "SIGKILL");
@@ -97,9 +97,8 @@ async function runScenarios(t, serverUrl) {
   await call(`${serverUrl}/prepare`, { url, scenarios, killUrl: killer.endpoint });
   try {
     for (const [index, name] of Object.keys(scenarios).entries()) {
-      // Detect a runtime that fails to wake up for the client's callbacks (denoland/deno#34369). A timer left by an
-      // earlier call would wake the runtime and hide the bug, so let the server become idle before one request. The
-      // runtime also wakes by itself after about 30 s, so give that request a shorter time limit.
+      // An idle Deno server can delay the client's callbacks by about 30 s (denoland/deno#34369). To detect that bug,
+      // let the server become idle before one scenario, and give that scenario only 15 s.
       const isIdle = index === 1;
       if (isIdle) await sleep(500);
       await call(`${serverUrl}/scenario?${new URLSearchParams({ name })}`, undefined, isIdle ? 15_000 : TIME_LIMIT_MS);

@@ -1,4 +1,4 @@
-/** Tests the stores for third-party rate limiting libraries, each in a real server of its framework. */
+/** Tests tallykeep's stores for third-party rate limiting libraries. Each library runs in a real web server. */
 
 import "reflect-metadata";
 
@@ -145,7 +145,7 @@ test("third-party rate limiting libraries can count, refund and reset requests t
       logger,
       standardHeaders: "draft-8",
     });
-    // Add a second limiter for the same request, which must not trigger a warning about double counting.
+    // Pass each request through two limiters. The library must not warn about double counting.
     const both = express().use(get.limiter);
     both.use(rateLimit({ logger, store: new TallykeepStore({ client, type: "valid too" }) }));
     both.use((_, response) => response.send("hello"));
@@ -190,8 +190,7 @@ test("third-party rate limiting libraries can count, refund and reset requests t
     await t.test(`${name}: the store rounds fractional limits and windows, and clamps out-of-range ones`, async (t) => {
       // Mute the warning that express-rate-limit prints for a limit of 0.
       t.mock.method(console, "warn", () => {});
-      // @fastify/rate-limit replaces Infinity with its default limit or window. Those defaults produce the same status
-      // codes, so that library needs no special case.
+      // The Infinity cases also pass with @fastify/rate-limit, although that library replaces Infinity with a default.
       for (const [limit, windowMs, expected] of [
         [Infinity, 60_000, [200, 200]],
         [1e30, 60_000, [200, 200]],

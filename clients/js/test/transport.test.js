@@ -244,7 +244,7 @@ test("a token_rate_limited response is retried on another node with the same ide
   const rateLimit = (_, response) => problem(response, 429, "token_rate_limited", { "Retry-After": "1" });
   const busy = await startFakeNode(t, rateLimit);
   const good = await startFakeNode(t, allow);
-  // Test GET as well as POST, because the client streams GET responses, and must still find the error code in the body.
+  // Test both POST and GET, because the client buffers POST responses but streams GET responses.
   for (const init of [CHECK, { method: "GET" }]) {
     const response = await createStub([busy.endpoint, good.endpoint]).fetch("https://any/check", init);
     assert.deepEqual(await response.json(), ALLOWED);
@@ -406,7 +406,8 @@ test("a response to a GET is streamed, and can be aborted while it is read", asy
   const response = await stub.fetch("https://any/export?format=ndjson", { signal: abort.signal });
   const reader = response.body.getReader();
   assert.equal(new TextDecoder().decode((await reader.read()).value), "first\n");
-  // Wait longer than the 2 s timeout. The stream must stay open, because the timeout ends when the response begins.
+  // Wait longer than the 2 s timeout. The stream must stay open, because the timeout applies only until the response
+  // begins.
   await new Promise((resolve) => setTimeout(resolve, 2_200));
   parts[0].write("second\n");
   assert.equal(new TextDecoder().decode((await reader.read()).value), "second\n");
@@ -420,7 +421,7 @@ test("a response body can still be read in full after the garbage collector has 
   const node = await startFakeNode(t, (_, response) => json(response, 200, ALLOWED));
   const stub = createStub([node.endpoint]);
   const responses = await Promise.all(Array.from({ length: 20 }, () => stub.fetch("https://any/export")));
-  // When this unreferenced object has been finalized, the garbage collector is known to have run.
+  // Detect garbage collection by waiting for an unreferenced object to be finalized.
   let isCollected = false;
   const registry = new FinalizationRegistry(() => {
     isCollected = true;
@@ -454,9 +455,7 @@ test("an endless response is abandoned at a size limit", async (t) => {
   });
   const client = new Client({ endpoints: [endless.endpoint, node.endpoint], timeoutMs: 60_000 });
   const env = durableObjects({ client });
-  // The client and the stub use different HTTP transports, so test both. The healthy node responds only after a request
-  // to the endless node has been retried. A retry happens only after the previous attempt has ended, so these calls
-  // finish only if an endless response was abandoned.
+  // Test both the client and the stub, because they use different HTTP transports.
   await Promise.all([client.query(), env.AUDIT_LOGGER.getByName("d").fetch("https://any/query", CHECK)]);
 });
 
@@ -498,8 +497,8 @@ test("a pending connection attempt is cancelled when its call times out", async 
   const silent = net.createServer((socket) => socket.on("error", () => {}).resume()).listen(0, "127.0.0.1");
   t.after(() => silent.close());
   await once(silent, "listening");
-  // The program prints each connection error. If the client did not cancel the attempt, undici would give up after 10
-  // s, and the output would contain a timeout error.
+  // The program prints each connection error. If the client failed to cancel the attempt, the program would print
+  // undici's timeout error after 10 seconds.
   const program = `
     import { subscribe } from "node:diagnostics_channel";
     import { checkRateLimit, durableObjects } from "tallykeep-client";

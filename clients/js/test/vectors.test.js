@@ -16,7 +16,10 @@ import { installCluster } from "./support/installed.js";
 
 const cluster = await installCluster(test);
 
-/** Expands the placeholders for values that are too large for the file, or that JSON cannot represent. */
+/**
+ * vectors.json uses placeholders for very large values and for values that JSON cannot represent. These functions build
+ * the real values.
+ */
 const EXPANSIONS = {
   $text: (parts) =>
     parts

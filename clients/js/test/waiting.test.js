@@ -58,8 +58,7 @@ test("an abort signal cancels a call before it is sent, in flight, and while it 
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const asleep = new AbortController();
   const waiting = client.check({ ...CHECK, waitMs: 3_600_000, signal: asleep.signal });
-  // Send a second check in the same batch as the first. One event loop turn after it returns, the first check has also
-  // received its denial, and is waiting to retry.
+  // Both checks are sent in one batch. So once this check returns, the `waiting` check has been denied too.
   await client.check(CHECK);
   await new Promise(setImmediate);
   asleep.abort(reason);
@@ -67,8 +66,8 @@ test("an abort signal cancels a call before it is sent, in flight, and while it 
 });
 
 test("three processes that wait on one token bucket use most of its tokens, and none of them starves", async (t) => {
-  // The default 4 s run is too noisy to measure fairness, so its thresholds are low. They only require that each
-  // process gets a token, and that the total is higher than one retry per second would achieve.
+  // `totalMin` is the minimum number of tokens for all processes together, and `eachMin` is the minimum per process.
+  // The default 4 s run is too short to measure fairness, so its minimums are low.
   const [seconds, totalMin, eachMin] = process.env.LONG_TESTS ? [30, 270, 50] : [4, 24, 1];
   const cluster = await installCluster(t);
   const limits = { requests: 10, windowMs: 1_000, algorithm: "token-bucket", burst: 2 };

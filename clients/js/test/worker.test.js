@@ -19,7 +19,7 @@ import { serveWorker, startWorker } from "./support/workerd.js";
 const EXAMPLE = fileURLToPath(new URL("../examples/worker/", import.meta.url));
 const GUIDE_WRANGLER = fileURLToPath(new URL("../../../cluster/wrangler.toml", import.meta.url));
 
-/** Returns all entries of a type. */
+/** Returns up to 1,000 audit entries of the given type. */
 async function queryEntries(url, type) {
   return (await new Client({ url, timeoutMs: 60_000 }).query({ type, limit: 1_000 })).entries;
 }
@@ -30,7 +30,7 @@ const cluster = await installCluster(test, 3, "--wrangler", GUIDE_WRANGLER);
 test("the example Worker of workers.md keeps rate limiting and logging while the leader is killed", async (t) => {
   const page = await read("../../../docs/guide/workers.md");
   assert.ok(page.includes(await read("../examples/worker/src/index.ts")));
-  // The directory is inside the package, so that imports of `tallykeep-client` resolve to it.
+  // Work inside the package's directory, so that `tallykeep-client` can be imported by name.
   const directory = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
   t.after(() => rm(directory, { recursive: true, force: true }));
   await cp(EXAMPLE, directory, { recursive: true });
@@ -39,8 +39,7 @@ test("the example Worker of workers.md keeps rate limiting and logging while the
   const [, build] = /^ *npx (esbuild .*)$/m.exec(page);
   execFileSync("npx", ["--no", ...build.split(" ")], { cwd: directory, stdio: "pipe" });
   const [, config] = /^ *TALLYKEEP_URL=\S+ npx workerd serve (\S+)$/m.exec(page);
-  // The example in workers.md shows the count after one request from 127.0.0.1. `serveWorker` sends exactly one request
-  // to check readiness, so the count must now be 1.
+  // `serveWorker` sends one request to see whether the Worker is ready, so the rate limiter must show a count of 1.
   const worker = await serveWorker(t, join(directory, config), { TALLYKEEP_URL });
   assert.match(await cluster.runFromPage(page, "objects limiter"), /^100\/1m +1 /m);
   const leader = await cluster.leader();
@@ -185,7 +184,7 @@ test("a Worker resends a failed audit entry only if logAudit was given its execu
   assert.doesNotMatch(worker.output(), /"resent"/);
 });
 
-/** Starts a Worker, and returns a function that makes it run `count` concurrent checks of an identifier. */
+/** Starts a Worker. The returned function asks the Worker to run `count` concurrent checks for one user. */
 function startCheckingWorker(t, options) {
   const source = `
     import { checkRateLimit, durableObjects } from "tallykeep-client";
@@ -221,8 +220,8 @@ test("a Worker batches checks within each request, but not across requests", asy
 test("all requests to a Worker share the same local counts until the outage ends", async (t) => {
   let hasRecovered = false;
   const node = await startCheckNode(t, async () => {
-    // During the outage, never respond. Afterwards, respond with a delay, to test that the Worker waits for its
-    // recovery probe: workerd would cancel the probe if the Worker's request ended first.
+    // Never respond during the outage. After the outage, respond 50 ms late, to test that the Worker waits for the
+    // response. workerd cancels any request that is still pending when the handler returns.
     await new Promise((resolve) => (hasRecovered ? setTimeout(resolve, 50) : undefined));
     return ALLOWED;
   });

@@ -624,7 +624,7 @@ def test_billing_calls_reject_an_empty_identifier(connect: Connect, identifier: 
             getattr(client, name)(identifier, "api", **arguments)
 
 
-def test_network_of_applies_a_custom_ipv6_prefix_length() -> None:
+def test_ipv6_address_is_mapped_to_a_network_with_a_custom_prefix_length() -> None:
     networks = [network_of("2001:db8:1:2ff::1", length) for length in (64, 56, 48, 1)]
     assert networks == [
         "2001:db8:1:2ff::/64",

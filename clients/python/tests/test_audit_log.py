@@ -27,7 +27,7 @@ from tallykeep_testing.wait import wait_for
 
 
 def accept_entries(reply: Reply, request: ReceivedRequest) -> None:
-    """Accepts each entry with its action as the id, but rejects entries of the type "wrong"."""
+    """Rejects entries of type "wrong". Accepts the rest, and uses each entry's action as its id."""
     assert request.path == "/log/batch"
     rejected = {"status": 400, "detail": "type is wrong", "code": "invalid_field"}
     entries = json.loads(request.body)["entries"]

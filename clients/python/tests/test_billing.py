@@ -1,4 +1,4 @@
-"""Tests that customers are billed for the usage that they were served, even if nodes fail."""
+"""Tests that customers are billed for what they used, even if nodes fail."""
 
 from __future__ import annotations
 
@@ -388,13 +388,13 @@ def test_only_the_first_commit_or_release_of_a_reservation_is_resent_after_an_ou
     assert settled == {("a", "commit"), ("b", "release"), ("c", "commit")}
 
 
-# A cost, and the set of billing months in which the cluster may have billed it. 0 is the first
-# month, 1 is the second month, and None means that the cost may not have been billed at all.
+# A pair of a cost and the months in which it may be billed. Months are numbered 0 and 1. If the set
+# contains None, the cost may also go unbilled.
 ExpectedCharge = tuple[int, set[int | None]]
 
 
 def list_totals(charges: list[ExpectedCharge]) -> set[tuple[int, int]]:
-    """Returns every pair (first month's total, second month's total) that the charges can yield."""
+    """Returns every possible bill for the charges, as (total of month 0, total of month 1)."""
     totals = {(0, 0)}
     for cost, months in sorted(charges, key=lambda charge: len(charge[1])):
         totals = {(a + cost * (m == 0), b + cost * (m == 1)) for a, b in totals for m in months}
@@ -436,9 +436,8 @@ class Customer:
         async with asyncio.TaskGroup() as settlements:
             while self.is_running:
                 await asyncio.sleep(0.15)
-                # A check that got no response may or may not be billed, so the test accepts totals
-                # with and without its cost. Use large random costs, so that a real billing error is
-                # unlikely to produce one of those accepted totals.
+                # Use large random costs, so that a wrong bill is unlikely to match an expected
+                # total by chance.
                 cost, since_ms, held = random.randint(1_000, 9_999), now_ms(), None
                 arguments: Any = {
                     "identifier": self.name,
@@ -470,7 +469,7 @@ class Customer:
                     self.event_counts["next month"] += months == {1}
 
     async def administer_account(self) -> None:
-        """Changes the customer's account while it is in use, for example by grants and refunds."""
+        """Grants credits, revokes them, resets limits and refunds usage during the workload."""
 
         async def call(method: Any, **arguments: object) -> Any:
             return await retry_during_outage(partial(method, self.name, self.plan, **arguments))
@@ -481,8 +480,8 @@ class Customer:
             for id in (step, random.randint(0, step)):
                 await call(client.grant, limit="tokens", id=str(id), amount=15_000)
             self.granted += 15_000
-            # Strict customers must never use more than they have paid for. Revoking credits that
-            # they have already reserved could break that rule, so skip those customers.
+            # A strict customer must never overspend. Revoking credits that are already reserved
+            # would break that rule.
             if step % 4 == 3 and not self.is_strict:
                 await call(client.revoke_grant, id=str(step))
             await call(client.reset, limit="rate" if self.is_strict or step % 4 else None)
@@ -563,7 +562,8 @@ def inject_faults(cluster: InstalledCluster, customers: list[Customer]) -> None:
                 cluster.signal(id, SIGKILL)
         before = [customer.event_counts["unanswered"] for customer in customers]
         wait_for_more("local", 20, lenient)
-        # Only the one check in flight when the nodes were killed may have an unknown outcome.
+        # For each customer, at most one more check may go unanswered: the check that was in flight
+        # when the nodes were killed.
         assert all(
             customer.event_counts["unanswered"] <= n + 1
             for customer, n in zip(customers, before, strict=True)
@@ -600,14 +600,14 @@ def test_billing_statements_match_the_usage_served_to_customers_despite_node_fai
     fallbacks: list[Any] = ["deny", "local", "allow"]
     clients = {fallback: AsyncClient(url, fallback=fallback) for fallback in fallbacks}
     for index, fallback in enumerate(fallbacks * 2):
-        # The customers' billing months end three seconds apart, so that some end during each kind
-        # of fault.
+        # Stagger the ends of the customers' billing months by three seconds, so that the months end
+        # during different faults.
         end_ms = (now_ms() // 1000 + 3 + 3 * index) * 1000
         customer = Customer(
             clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "deny"
         )
-        # With the "local" fallback, the client enforces the plan's limits during the outage. Give
-        # those customers high limits, so that their requests keep being allowed.
+        # The "local" fallback enforces the plan's limits during an outage. Use a plan with high
+        # limits, so that the fallback keeps allowing requests.
         large = "large" if fallback == "local" else None
         with Client(url, timeout_s=30) as billing:
             billing.change_terms(

@@ -54,13 +54,13 @@ def test_rate_limit_is_enforced_exactly_across_all_nodes(
     assert abs(decisions[0].reset_time_ms - before_ms - HOUR_MS) < 60_000
     assert [decision.retry_after_s for decision in decisions[:5]] == [None] * 5
     assert all(3_500 < (decision.retry_after_s or 0) <= 3_600 for decision in decisions[5:])
-    # Each type has a separate counter, and so do checks without a type.
+    # Each type has its own counter. Checks without a type use yet another counter.
     assert client.check(name, "api", requests=5, window_ms=HOUR_MS).remaining == 4
     assert client.check(name, requests=5, window_ms=HOUR_MS).remaining == 4
     client.reset(name, "login")
     assert client.check(name, "login", requests=5, window_ms=HOUR_MS).remaining == 4
     assert client.check(name, "api", requests=5, window_ms=HOUR_MS).remaining == 3
-    # If one limit denies a check, none of its limits count it.
+    # The "tokens" limit denies the second check, so neither limit counts that check.
     limits = [Limit(5, HOUR_MS), Limit(5, HOUR_MS, name="tokens")]
     for allowed in (True, False):
         decision = client.check(name, "several", limits=limits, cost={"tokens": 3})
@@ -367,8 +367,8 @@ def test_no_call_fails_while_the_leader_is_killed_or_paused(
         checks, entries = len(load.remaining) + 500, len(load.ids) + 50
         wait_for("the load continues", lambda: has_reached(checks, entries))
     assert load.failures == []
-    # A repeated remaining count would mean that a check was not counted. Audit entry ids must not
-    # repeat either.
+    # If two checks returned the same `remaining`, one of them was not counted. Audit entry ids must
+    # be unique too.
     assert len(set(load.remaining)) == len(load.remaining)
     assert len(set(load.ids)) == len(load.ids)
     # The count equals the number of responses, so no retry was counted twice.

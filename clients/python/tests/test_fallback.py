@@ -250,8 +250,8 @@ def test_check_is_denied_if_its_cost_names_an_unknown_limit(connect: Connect, no
                 assert {
                     (decision.allowed, decision.counted) for decision in (checked, reserved)
                 } == {(False, False)}
-    # The client must deny a cost with malformed limit names without sending it. The server would
-    # reject it as an invalid request instead of with `unknown_limit`, and the check would raise.
+    # Only the first item of `costs` is well-formed. The client must deny the others without sending
+    # them to the node.
     assert all(
         b'"cost":{"x":1}' in request.body or b'"cost":0' in request.body
         for request in node.requests
@@ -297,8 +297,8 @@ def test_local_fallback_enforces_the_cached_limits_of_each_plan_and_customer(
         client.check(name, "login")
     del terms["former"]
     client.check("former", "login")
-    # Raise the pro plan's limit to 6. The client learns this from the response for "vip", and must
-    # also apply it to "early", who is on the same plan.
+    # Raise the pro plan's limit to 6, and then make a request for only one pro customer. The client
+    # must cache the new limit for all pro customers.
     plans["pro"] = limits(6)
     client.check("vip", "login")
     node.handler = FAULTS["overloaded"]
@@ -427,8 +427,8 @@ def test_local_fallback_bounds_its_memory_without_evicting_active_counters(
         == 99 + 16 * 3
     )
     assert count_allowed("late", "login", HOUR_MS, 0) == 3
-    # The table of per-identifier counters is full, so new identifiers use shared overflow counters.
-    # At most 40 of those may exist, and the checks above have created 17.
+    # The main table is full, so each new type needs a shared overflow counter. There is room for 40
+    # of those, and the checks above have created 17.
     assert sum(count_allowed("a", str(index), 5_000, 0, 1) for index in range(100)) == 40 - 17
     assert sum(len(table) for table in counts._tables.values()) == 100 + 40
     # The short windows have expired and freed memory, but the hourly counts are retained.
@@ -447,8 +447,8 @@ def test_client_decides_a_reservation_locally_if_a_retry_finds_that_it_has_expir
     assert (decision.allowed, decision.counted) == (True, False)
     assert client.check("a", **LIMIT).counted
 
-    # With a caller-supplied idempotency key, the expiry is raised as an error, because the caller
-    # may already have used the reservation.
+    # A call with an explicit idempotency key may repeat an earlier call, whose reservation was
+    # already used. The client must raise instead of granting a second reservation.
     handlers.append(lambda reply, _: reply.json(200, expired))
     with pytest.raises(RequestError) as raised:
         client.reserve("a", **LIMIT, idempotency_key="k")

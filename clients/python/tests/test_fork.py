@@ -69,7 +69,7 @@ def run_script(tmp_path: Path, program: str, *endpoints: str) -> None:
 def test_forked_children_receive_only_their_own_responses(
     cluster: InstalledCluster, tmp_path: Path
 ) -> None:
-    # Each process uses a different limit, so that a response to the wrong process is detected.
+    # Each process uses a different limit, so it will notice if it reads another process's response.
     program = """
     client = Client(sys.argv[1], timeout_s=60)
     def count(name, limit):

@@ -144,8 +144,8 @@ def test_limits_storage_allows_or_denies_hits_during_an_outage_according_to_the_
     with storage.client:
         limiter = strategies.FixedWindowRateLimiter(storage)
         assert sum(limiter.hit(parse("3/hour"), "a") for _ in range(10)) == allowed_count
-        # Web frameworks derive `Retry-After` from the reset time. It must be at most a second away,
-        # so that users retry soon, when the cluster may be back.
+        # Web frameworks derive `Retry-After` from the reset time. The outage may end soon, so the
+        # reset time must be at most one second away.
         assert limiter.get_window_stats(parse("3/hour"), "a").reset_time <= time.time() + 1
 
 

@@ -34,7 +34,7 @@ def hourly_limits(tokens: int) -> list[Limit]:
 
 
 class User:
-    """A user who calls a language model. ``budgets`` maps each budget's name to its tokens."""
+    """A user who calls a language model. ``budgets`` maps budget names to hourly token limits."""
 
     def __init__(self, client: Client, async_client: AsyncClient, budgets: dict[str, int]) -> None:
         self._name = unique_name()
@@ -225,7 +225,7 @@ def test_policy_from_the_model_api_example_rate_limits_litellm_calls_and_bills_t
     async def main() -> None:
         async with AsyncClient(url, timeout_s=30) as client:
             litellm.callbacks = [TokenBudget(client, type)]
-            # Without a plan, the customer has no tokens in any month, so the denial is permanent.
+            # A customer without a plan gets 0 tokens per month, so the denial is permanent.
             with pytest.raises(litellm.BudgetExceededError, match="waiting will not help"):
                 await call_model()
             await client.change_terms(name, type, plan="free")
@@ -277,8 +277,7 @@ def test_model_tokens_are_counted_only_against_limits_listed_in_token_limits(
 
 def test_model_call_is_billed_to_the_api_key_if_present_and_otherwise_to_the_user() -> None:
     assert identify_payer({"user": "u"}) == "u"
-    # The API key takes precedence over `user`. Otherwise, a caller of the LiteLLM proxy could bill
-    # someone else by setting that argument.
+    # The API key takes precedence, so that a caller cannot bill someone else by setting `user`.
     assert identify_payer({"user": "u", "metadata": {"user_api_key_hash": "k"}}) == "k"
     assert identify_payer({"user": "u", "litellm_metadata": {"user_api_key_hash": "k"}}) == "k"
     both = {"litellm_metadata": {"a": 1}, "metadata": {"user_api_key_hash": "k"}}

@@ -35,7 +35,8 @@ from tallykeep_testing.wait import wait_for
 EXAMPLE = ROOT / "examples/model_api"
 SECRET = b"the provider's secret"
 ANSWER_TOKENS = 10
-# The length of the second billing period, which must be long enough for two model calls.
+# The length of the shortened billing period in the subscription test. Two model calls must fit into
+# this time.
 PERIOD_S = 6
 
 
@@ -52,7 +53,7 @@ class Customer:
         return self._api.get(path, headers=self._headers).raise_for_status().json()
 
     def balance(self) -> tuple[int, int]:
-        """Returns (all remaining tokens including prepaid credits, the prepaid credits alone)."""
+        """Returns the total remaining tokens, and how many of them are prepaid credits."""
         account = self.get("/account")
         return account["remaining"], account["credits"]
 
@@ -93,7 +94,7 @@ class Customer:
 
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of the application's files."""
+    """Creates a temporary directory for the files that the example application writes."""
     return tmp_path_factory.mktemp("model-api")
 
 
@@ -145,7 +146,7 @@ def read_chunks(response: httpx2.Response) -> Generator[str]:
 
 
 def read_denial(response: httpx2.Response) -> tuple[int, object]:
-    """Returns the status, and the retry time in seconds."""
+    """Returns the HTTP status and the ``Retry-After`` header in seconds (``None`` if absent)."""
     wait_s = response.headers.get("Retry-After")
     return response.status_code, None if wait_s is None else int(wait_s)
 
@@ -217,8 +218,7 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     acme.spend(2000)
     assert acme.balance() == (9150, 2150)
 
-    # Another customer cannot get a refund for this job. Its owner gets the 1,000 credits back only
-    # once, although the refund event is delivered three times.
+    # Only acme can get a refund for its own job. The refund returns the job's 1,000 credits.
     assert other.send("refund", job=bad_job) == 404
     acme.deliver("refund", job=bad_job)
     assert acme.balance() == (10_150, 3150)
@@ -229,11 +229,12 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     assert f"{acme.id} has used 850 tokens of second" in (directory / "log").read_text()
     acme.deliver("payment", payment="second", tokens=3000)
     assert acme.balance() == (8000, 1000)
-    # A chargeback that arrives before its payment is rejected, so that the provider resends it.
+    # If the payment has not arrived yet, the webhook rejects the chargeback. The provider will then
+    # send the chargeback again later.
     assert acme.send("chargeback", payment="third") == 409
 
-    # A 9,000-token call exceeds the balance, so it needs the pay-as-you-go plan. It then uses the
-    # last 7,000 tokens of the allowance and 1,000 credits. The other 1,000 are billed as overage.
+    # A 9,000-token call exceeds the balance, so it is denied until acme switches to pay as you go.
+    # The call then uses 7,000 tokens of the allowance, 1,000 credits and 1,000 tokens of overage.
     assert acme.call(9000).status_code == 402
     acme.deliver("subscription", version=2, plan="pay-as-you-go")
     acme.spend(9000)
@@ -254,8 +255,8 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     late.deliver("subscription", version=2, plan="pro", end_time_ms=int(time.time() - 3600) * 1000)
     assert (late.get("/account")["plan"], late.balance()) == ("free", (1000, 0))
 
-    # The test cannot wait for a month, so it moves the billing date and the subscription's end.
-    # This closes the first billing period, and starts a short second period on the same plan.
+    # To avoid waiting a month, move the billing date to a few seconds from now. The first billing
+    # period ends at once. The second period and the subscription both end at `end_ms`.
     end_ms = (int(time.time()) + PERIOD_S + 1) * 1000
     cluster.run("terms", "billing-period", "models", acme.id, "--anchor", end_ms, "--yes")
     assert acme.send("subscription", version=4, plan="pay-as-you-go", end_time_ms=end_ms) == 204
@@ -315,8 +316,8 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
         "overage": 0,
     }
 
-    # A late refund corrects only the billing period in which the job ran, reducing its total and
-    # its overage by 400.
+    # This job ran in the second billing period, which has ended. Refunding the job must reduce that
+    # period's total and overage by 400, and leave the other periods unchanged.
     acme.deliver("refund", job=late_job)
     corrected = {"refunded": 400, "corrections": -400, "total": 10_300, "overage": 300}
     expected = [select_amounts(third), select_amounts(second) | corrected, select_amounts(first)]
@@ -325,8 +326,8 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
     # Expect three low-balance notices: the balance fell to 150 once, and to 0 twice.
     wait_for("all notices are queued", lambda: len(acme.notices()) >= 3)
     assert acme.notices() == [150, 0, 0]
-    # Each event must appear in the account's history exactly once. An event that was caused by an
-    # API call must name the caller's API token as its author.
+    # The history must list each event exactly once. An event's author is the name of the API token
+    # that caused it, or None for an automatic event.
     events = acme.get("/history")["events"]
     authors = [event["details"].get("author") for event in events]
     (operator,) = [name for name in authors if name and name.startswith("operator-")]
@@ -347,7 +348,7 @@ def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
         with pytest.raises(httpx2.HTTPStatusError, match="400 Bad Request"):
             acme.get(f"{path}?cursor=guess")
 
-    # None of this has affected the other customer, or is visible to them.
+    # The other customer's balance, notices, statements and history show none of acme's activity.
     assert (other.balance(), other.notices()) == ((1000, 0), [])
     assert other.get("/statements")["periods"] == []
     assert [event["action"] for event in other.get("/history")["events"]] == ["terms"]
@@ -363,7 +364,8 @@ def test_disconnected_callers_pay_only_for_the_tokens_served(
         wait_for(f"{tokens} are billed", lambda: acme.balance()[0] == 1_000_000 - tokens)
         assert sum(period["total"] for period in acme.get("/statements")["periods"]) == tokens
 
-    # Each caller reads a different number of tokens. All hang up just after the leader has died.
+    # Open 20 streams, and read a different number of tokens from each. Then kill the leader, and
+    # close all streams.
     served = 0
     with ExitStack() as stack:
         for count in range(20):
@@ -373,7 +375,7 @@ def test_disconnected_callers_pay_only_for_the_tokens_served(
             chunks, text = stack.enter_context(closing(read_chunks(stream))), ""
             while text.count(" ") < count:
                 text += next(chunks)
-            # The two prompt tokens are billed only if the model has generated at least one token.
+            # The prompt "stall N" costs two tokens. It is free if the model has generated nothing.
             served += 2 + len(text.split()) if text else 0
         assert acme.balance()[0] == 1_000_000 - 20 * 4002
         stop(cluster.leader(), signal.SIGKILL)

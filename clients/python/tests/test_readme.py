@@ -27,9 +27,8 @@ PLACEHOLDERS = {
     "time": r"\d{4}-\d\d-\d\dT[\d:.]{12}Z",
     "token": "[0-9a-f]{16}",
 }
-# For some samples, the README also gives a `tallykeep` command that shows the resulting counts.
-# Each key is a substring of such a sample. Each value holds a substring of the command, and a
-# pattern for the command's expected output.
+# In the README, some samples are followed by a `tallykeep` command. Each key here is a substring of
+# such a sample. Each value is (substring of the command, regex for its output).
 FOLLOW_UP_COMMANDS = {
     '"signup"': ("objects limiter", "5/1h +1 "),
     "flask_limiter": ("--name-prefix limits:", "2001:db8:0:0::/64"),
@@ -67,7 +66,7 @@ def test_readme_sample_prints_its_documented_output(
     code = code.replace("timeout_s=10)", "timeout_s=60)")
     monkeypatch.setenv("TALLYKEEP_URL", url)
     if "import litellm" in code:
-        # Run it in this process, because importing LiteLLM again would take many seconds.
+        # Run the sample in this process, because a new one takes many seconds to import LiteLLM.
         exec(code, {})
         stdout = capsys.readouterr().out
     else:

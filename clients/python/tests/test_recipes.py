@@ -59,7 +59,7 @@ def set_up(node: InstalledCluster, name: str) -> str:
 
 @pytest.fixture
 def load(node: InstalledCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Load]:
-    """Loads a recipe with a client of its own, as a new process would."""
+    """Yields a function that imports a fresh copy of a recipe. Each copy has its own client."""
     with ExitStack() as stack:
 
         def connect(**options: Any) -> Client:
@@ -86,7 +86,7 @@ def list_totals(recipe: Any, identifier: str) -> dict[str, int]:
 
 
 def expire(reservation: Any) -> None:
-    """Lets a reservation expire, as if its process had died."""
+    """Shortens a reservation's lifetime to 1 ms, and waits until the reservation has expired."""
     with suppress(RequestError):
         while True:
             reservation.extend(1)
@@ -177,8 +177,8 @@ def test_login_lockout_is_timed_from_the_last_failure(load: Load) -> None:
 def test_password_guess_counts_as_a_failure_after_its_reservation_expires(load: Load) -> None:
     login, name = load("login"), unique_name()
     assert not any(login.log_in(name, "wrong", verify) for _ in range(4))
-    # The fifth guess hangs until its reservation expires, as if its process had died. Meanwhile, a
-    # sixth login keeps retrying. It must be denied, because the expired guess counts as a failure.
+    # The fifth guess hangs until its reservation expires, which counts as the fifth failure. A
+    # sixth login keeps retrying in the meantime, and must be denied.
     login.TTL_MS, login.WAIT_S = 500, 2.5
 
     def outlast_reservation(account: str, password: str) -> bool:
@@ -205,7 +205,8 @@ def test_limits_per_ipv6_prefix_restrict_an_attacker_who_uses_many_addresses(loa
             return sum(decision.allowed for decision in pool.map(networks.check_address, addresses))
 
     assert count_allowed([f"2001:db8:1::{host:x}" for host in range(40)]) == 10
-    # The 30 denied requests did not count against the limits of the enclosing /56 and /48 networks.
+    # The enclosing /56 network has a limit of 30, and the /48 network has a limit of 100. Only
+    # allowed requests count against those limits.
     assert count_allowed([f"2001:db8:1:{subnet:x}::1" for subnet in range(1, 41)]) == 20
     assert count_allowed([f"2001:db8:1:{subnet:x}00::1" for subnet in range(1, 101)]) == 70
     assert count_allowed(["2001:db8:2::1"]) == 1
@@ -238,8 +239,8 @@ def test_team_members_cannot_exceed_their_spending_caps_or_the_team_balance(
         {},
     )
 
-    # Dave's request is denied because the team has no credits left, so it must not count against
-    # his spending cap. Alice's spending in "acme" must not count against her cap in another team.
+    # The team has no credits left, so Dave is denied. After the top-ups, Dave can still spend his
+    # full cap of 1,000. So can Alice in another team, because caps are per team.
     assert spend("dave") == 0
     wallet.top_up("acme", "payment-2", 10_000)
     wallet.top_up("other", "payment-3", 1000)
@@ -351,8 +352,8 @@ def test_webhook_forwarder_delivers_every_usage_log_entry_despite_crashes_and_ht
 
     for cents in (1, 2, 3):
         prices.top_up(name, f"payment-{cents}", cents)
-    # The forwarder saves its cursor only after delivering a whole page of entries. It is killed
-    # while sending the second entry, so it sends the first entry again after the restart.
+    # Kill the forwarder while it sends the second entry. It has not saved its cursor yet, so after
+    # the restart it must begin with the first entry again.
     with forwarding():
         assert is_hanging.wait(60)
     with forwarding():
@@ -372,8 +373,8 @@ def test_webhook_forwarder_delivers_every_usage_log_entry_despite_crashes_and_ht
         wait_for("the entry after the outage is delivered", lambda: len(accepted) >= 6)
     assert list_cents()[4:] == [4, 5]
 
-    # A cluster that was restored from a backup rejects old cursors, and the forwarder must then
-    # start from the beginning. Simulate this with another cluster's cursor, which is also rejected.
+    # Store an invalid cursor, taken from another cluster. The forwarder must start again from the
+    # first entry.
     cursor.write_text(read_usage_log(cluster, None).cursor)
     with forwarding():
         wait_for("all entries are repeated", lambda: len(accepted) >= 11)

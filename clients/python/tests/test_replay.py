@@ -41,8 +41,8 @@ def test_access_log_replay_counts_and_logs_each_line_once_despite_a_killed_leade
         ) as replay:
             assert replay.stdin is not None
             leader, half = cluster.leader(), len(lines) // 2
-            # Send half of the input only after the leader is killed, so that the replay cannot
-            # finish before the failover.
+            # Hold back the second half of the input until the leader is killed, so that the replay
+            # cannot finish before the failover.
             replay.stdin.writelines(lines[:half])
             replay.stdin.flush()
             wait_for("an entry is logged", lambda: client.query(type="visits", limit=1).entries)
@@ -58,8 +58,7 @@ def test_access_log_replay_counts_and_logs_each_line_once_despite_a_killed_leade
         logged = sorted((entry["details"]["line"], entry["ip"]) for entry in entries)
         assert logged == list(enumerate(addresses, start=1))
         assert Counter(entry["ip"] for entry in entries if entry["details"]["allowed"]) == allowed
-        # For an address below its limit, the assertions above would miss a check that was counted
-        # twice. So also compare each address's remaining count.
+        # Compare each address's remaining count, to verify that no check was counted twice.
         for address, count in allowed.items():
             decision = client.check(address, "visits", requests=LIMIT, window_ms=DAY_MS, cost=0)
             assert (decision.counted, decision.remaining) == (True, LIMIT - count)

@@ -30,7 +30,7 @@ def list_settled(node: FakeNode) -> list[tuple[str, str, object]]:
 def delay_responses(
     path: str, unblock: threading.Event
 ) -> Callable[[Reply, ReceivedRequest], None]:
-    """Accepts everything, but delays the responses for ``path`` until ``unblock`` is set."""
+    """Returns a handler that accepts all requests. Requests to ``path`` wait for ``unblock``."""
 
     def respond(reply: Reply, request: ReceivedRequest) -> None:
         if request.path == path:
@@ -123,8 +123,8 @@ def test_leaving_the_with_block_commits_zero_cost_after_the_server_rejects_an_ex
         reservation.commit({"typo": 1})
     assert list_settled(node) == [("a", "commit", {"typo": 1}), ("a", "commit", {"tokens": 0})]
 
-    # Here the `with` block raises, and the server then rejects the automatic commit. Raising that
-    # rejection would hide the ZeroDivisionError, so the client logs the commit instead.
+    # The `with` block raises, and the server then rejects the automatic commit. The client must log
+    # the failed commit, because raising a second error would hide the ZeroDivisionError.
     reservation = client.reservation("b")
     reservation.record({"typo": 1})
     with pytest.raises(ZeroDivisionError), reservation:
@@ -210,8 +210,8 @@ def test_reservation_is_settled_exactly_once_whenever_its_task_is_cancelled(node
                 task = asyncio.create_task(call(str(steps)))
                 for _ in range(steps):
                     await asyncio.sleep(0)
-                    # Block the event loop briefly to give the node time to respond. The call then
-                    # needs only a few loop iterations, so the test can cancel it at every one.
+                    # Give the node time to respond. Without this blocking wait, the call could need
+                    # more event loop steps than the test tries.
                     responses.acquire(timeout=0.005)
                 if task.done():
                     return task.result()
@@ -370,7 +370,7 @@ def test_reservations_are_still_committed_or_released_after_ctrl_c(
                 wait(future)
             raise KeyboardInterrupt
         concurrent.futures.Future.result = interrupt
-        # To test an early interrupt, block the event loop so that the call cannot start.
+        # Block the event loop, so that the interrupt arrives before the call starts.
         resume = threading.Event()
         if not is_late:
             _loop.start().call_soon_threadsafe(resume.wait)
@@ -440,7 +440,7 @@ def test_full_request_queue_does_not_delay_a_commit(
             for _ in range(30):
                 flood.append(asyncio.create_task(getattr(client, call)("a", "api")))
                 await asyncio.sleep(0)
-            # The request queue is full, so the client decides the last call locally and at once.
+            # The request queue is full, so the client's local fallback answers the last call.
             await flood[-1]
             await client.reservation("a").commit(5)
             assert not flood[0].done()

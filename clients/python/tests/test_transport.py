@@ -551,8 +551,8 @@ def test_number_of_requests_in_flight_is_bounded(nodes: Nodes) -> None:
             await asyncio.gather(*calls)
 
     asyncio.run(run())
-    # The first four checks were sent one by one, which reached the limit of batches in flight. The
-    # other 46 had to wait, and were then sent together as a fifth batch.
+    # At most four batches may be in flight. The first four checks were each sent as a batch of one.
+    # The other 46 had to wait, and were then sent together as a fifth batch.
     batches = [len(checks(request)) for request in node.requests if request.path != "/reset"]
     assert (len(batches), sum(batches)) == (5, 50)
 

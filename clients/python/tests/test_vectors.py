@@ -146,8 +146,8 @@ def test_checks_during_an_outage_return_the_counts_and_reset_times_listed_in_vec
             continue
         wait_s, reset_ms = step["retry_after_s"], step["reset_ms"]
         if not decision.allowed:
-            # vectors.json gives the time until the limit has capacity again. During an outage, the
-            # client caps that time at one second, and reports no wait if a retry cannot succeed.
+            # During an outage, the client caps a denial's reset time at one second from now. If no
+            # retry can succeed, the reset time is the current time.
             reset_ms = min(reset_ms, step["time_ms"] + (1_000 if wait_s else 0))
         expected = (step["remaining"], reset_ms, wait_s and 1)
         assert (decision.remaining, decision.reset_time_ms, decision.retry_after_s) == expected, (

@@ -233,8 +233,8 @@ mod tests {
         let stored = |size| Tree::new(Mixed(&real, &forged), size);
         let signed = SignedTree { size: 300, root: real.root_at(300).unwrap() };
         let requested = SignedTree { size: 512, root: stored(512).root().unwrap() };
-        // Both root hashes match the stored tree at their own size, so comparing roots finds
-        // nothing. Only a consistency proof between the two sizes can detect the forgery.
+        // The tampered storage yields the expected root at both sizes, so comparing roots would
+        // miss the forgery. The consistency check must still detect it.
         assert_eq!(stored(300).root().unwrap(), signed.root);
         assert_eq!(Some(requested.root), forged.root_at(512));
         assert!(signed.check_consistent(&requested, stored).is_err());

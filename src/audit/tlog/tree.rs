@@ -339,7 +339,7 @@ mod tests {
         tree
     }
 
-    /// Builds the tree of [`tree_of`] with an independent implementation.
+    /// Builds the same tree as [`tree_of`], using an independent Merkle tree implementation.
     fn reference_tree(size: u64) -> MemoryBackedTree<Sha256, Vec<u8>> {
         let mut tree = MemoryBackedTree::new();
         (0..size).for_each(|index| tree.push(index.to_be_bytes().to_vec()));
@@ -377,8 +377,7 @@ mod tests {
                 let reference_proof = expected.prove_consistency(added);
                 prop_assert_eq!(proof.concat(), reference_proof.as_bytes());
                 // Verification must fail for a wrong old root, a wrong new root, and a shortened
-                // proof. The first case cannot use `leaf` as the wrong root, because a leaf hash is
-                // the correct root of a tree of size 1.
+                // proof.
                 prop_assert!(!verify_consistency((old, &root), (size, &root), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &leaf), &proof));
                 prop_assert!(!verify_consistency((old, &old_root), (size, &root), &proof[1..]));

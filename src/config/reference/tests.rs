@@ -70,8 +70,8 @@ fn settings_are_validated_against_their_documented_bounds() {
         let is_rejected = |size: f64| {
             let mut file: Value = toml::from_str(FULL).unwrap();
             *value(&mut file, &name) = of_size(size as u64);
-            // A value within its bounds may still conflict with another setting, so not every error
-            // counts as a bounds violation.
+            // Match only the out-of-bounds error. Parsing can also fail because the value conflicts
+            // with another setting.
             parse(&toml::to_string(&file).unwrap()).is_err_and(|error| {
                 error.replace("[0]", "").starts_with(&format!("{name} must"))
                     && error.ends_with(&setting.describe_bounds().unwrap())
@@ -109,8 +109,8 @@ fn effective_settings_round_trip_through_toml() {
         let file = settings.to_toml().unwrap();
         let again = parse(&file).unwrap_or_else(|error| panic!("{error}\n{file}"));
         assert_eq!(again.to_toml().unwrap(), file);
-        // `to_toml` writes the listen addresses even if they were derived from `nodes`, so exclude
-        // them from the comparison.
+        // Ignore the listen addresses in the comparison. The original file may omit them, but
+        // `to_toml` always writes them.
         let expected = Settings {
             http_listen: again.http_listen.clone(),
             peer_listen: again.peer_listen.clone(),

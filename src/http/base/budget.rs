@@ -329,7 +329,7 @@ mod tests {
         assert!(third.as_mut().now_or_never().is_none());
         // Another client does not have to wait behind the first client's requests.
         let other = budget.acquire(client(2)).now_or_never().unwrap().unwrap();
-        // Cancel the second request, which must not block the requests queued behind it.
+        // Cancel the second request while it is queued. The third request must still get its turn.
         drop(second);
         drop(first);
         let third = third.await.unwrap();

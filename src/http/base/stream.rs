@@ -160,7 +160,8 @@ mod tests {
         }
     }
 
-    /// Returns the number of chunks of an endless body that a client receives if it reads 1,000 bytes every 20 ms.
+    /// Simulates a client that reads a 1,000-byte chunk every 20 ms. The sender aborts if the
+    /// client is slower than `bytes_per_second`. Returns the number of chunks read, at most 50.
     async fn chunks_received(bytes_per_second: u32) -> usize {
         let (mut pieces, body) = body_channel(Duration::from_millis(200), bytes_per_second);
         let sending = spawn_blocking(move || while pieces.send(vec![b'x'; 1000]).is_ok() {});

@@ -37,14 +37,15 @@ const LONG: Duration = Duration::from_secs(3600);
 /// A response size that exceeds the socket buffers of the client and the server.
 const LARGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// A test server: `/now` responds immediately, `/slow` responds after `release`, and `/broken` aborts after `release`.
+/// A running test server. `/now` responds immediately, while `/slow` and `/broken` wait until
+/// `release` is notified.
 struct TestServer {
     address: std::net::SocketAddr,
     /// Notified when `/slow` is requested.
     requested: Arc<Notify>,
     /// Lets `/slow` respond and `/broken` abort.
     release: Arc<Notify>,
-    /// Stops the server. The value that is sent is the drain timeout.
+    /// Stops the server. The value sent is the time that open connections get to finish.
     stop: oneshot::Sender<Duration>,
     server: JoinHandle<()>,
 }
@@ -151,7 +152,8 @@ async fn shutdown_finishes_active_requests_and_closes_idle_connections() {
     assert!(!read_until(&mut busy, "now").await.contains("connection: close"));
     busy.write_all(SLOW_REQUEST).await.unwrap();
     running.requested.notified().await;
-    // This client has sent its request, but the server may not have accepted its connection yet.
+    // Send a request just before the shutdown. It must be served even if the server has not
+    // accepted the connection yet.
     let mut late = TcpStream::connect(running.address).await.unwrap();
     late.write_all(REQUEST).await.unwrap();
 
@@ -201,7 +203,8 @@ async fn a_request_that_races_with_shutdown_sees_a_clean_close() {
     let running = start(10, LONG).await;
     let mut client = served_client(&running).await;
     running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
-    // The server has closed its side of the connection, but the client may not have noticed.
+    // Wait until the server closes its side of the connection, and then send a request anyway. The
+    // client must see the end of the stream, not a connection reset.
     assert_eq!(read_to_end(&mut client).await, "");
     client.write_all(REQUEST).await.unwrap();
     assert_eq!(read_to_end(&mut client).await, "");
@@ -240,8 +243,8 @@ async fn rejecting_a_request_with_an_unread_body_keeps_the_connection_or_announc
             assert!(responses.starts_with(&rejected), "{responses}");
             assert!(!responses.contains("connection: close"), "{responses}");
         }
-        // The server must announce that it closes the connection if the body never arrives, is too
-        // long to drain, or awaits `100 Continue`.
+        // The server must send `connection: close` in three cases: the body is incomplete, the body
+        // is too long to drain, or the client is waiting for `100 Continue`.
         let long = vec![b'x'; CLIENT_UNREAD_BYTES_MAX + 1];
         for (headers, body) in [
             ("content-length: 4\r\n".to_owned(), &b"bo"[..]),

@@ -175,8 +175,8 @@ mod tests {
         }
     }
 
-    /// The UI must not insert text as HTML, which would allow script injection, or load anything
-    /// from another host.
+    /// The UI must not insert text as HTML, because that would allow script injection. The UI must
+    /// also load nothing from other hosts.
     #[test]
     fn ui_files_use_no_html_injection_sinks_or_external_urls() {
         let own = FILES.iter().filter(|(name, _)| !name.starts_with("vendor/"));

@@ -137,9 +137,8 @@ async fn every_openapi_reference_resolves() {
     assert!(references > 50);
 }
 
-/// Each schema construct that this test forbids breaks some OpenAPI client generator.
-/// `scripts/suite.sh generated` runs only the Go and Java generators, so it would not catch them
-/// all.
+/// This test forbids schema constructs that are known to break OpenAPI client generators. It
+/// complements `scripts/suite.sh generated`, which runs only the Go and Java generators.
 #[tokio::test]
 async fn openapi_schemas_avoid_constructs_that_break_client_generators() {
     let document = document().await;
@@ -257,7 +256,8 @@ async fn the_openapi_document_returns_304_for_a_matching_etag() {
     assert_eq!(get_if_none_match("\"other\"").status(), 200);
 }
 
-/// Returns `page` after replacing the rows of the table whose header line is `head`.
+/// Finds the Markdown table with the header line `head`, replaces its rows with `rows`, and returns
+/// the updated page.
 fn with_table(page: &str, head: &str, rows: &[String]) -> String {
     let (before, rest) = page.split_once(&format!("{head}\n")).unwrap();
     let (rule, rest) = rest.split_once('\n').unwrap();

@@ -430,7 +430,7 @@ mod tests {
     use super::*;
     use crate::tests::memory::Memory;
 
-    /// Returns the user and the body of a test entry. Each user is unique, and one entry in 700 has no user.
+    /// Returns the user id and the body of a test entry. No two entries share a user id, and one entry in 700 has none.
     fn sample(sequence: u64) -> (Option<String>, String) {
         let padding = if sequence.is_multiple_of(100) { INLINE_BYTES_MAX } else { 0 };
         let body =
@@ -489,7 +489,8 @@ mod tests {
             assert!(!contains(&rows, &format!("{target:05}")));
             assert_eq!(EntryReader::new(1).get(&rows, target).unwrap(), record(target, &new));
         }
-        // The rows and filters must equal those of a log that never contained the replaced entries.
+        // Build a second log that has the replacement entries from the start. Both logs must store
+        // identical rows.
         let mut other = Memory::default();
         let mut shard = Shard { number: 1, ..Shard::default() };
         for at in 0..SEGMENT_ENTRIES + 20 {

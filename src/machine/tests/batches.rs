@@ -40,16 +40,17 @@ enum GroupDraft {
     /// A command that is sent as it is, outside any session.
     Outside(Command),
     Operations {
-        /// Selects the session by counting back from the newest, which is 0. Counting back too far selects a session
-        /// that has not been opened yet.
+        /// Selects the session: 0 is the newest, 1 is the one before, and so on. A value beyond the number of sessions
+        /// selects a session that does not exist.
         back: u64,
         number: SequenceDraft,
-        /// How many of the session's newest command groups stay unacknowledged. `None` acknowledges nothing.
+        /// `Some(n)` acknowledges all of the session's command groups except the newest `n`. `None` acknowledges
+        /// nothing.
         unacked: Option<u64>,
         commands: Vec<CommandDraft>,
     },
-    /// A command in the wrong context, which must be rejected: a client operation without a session if `outside` is
-    /// set, or else a tick within a session.
+    /// A misplaced command that must be rejected. If `outside` is true, it is a client operation without a session. If
+    /// `outside` is false, it is a tick inside a session.
     Misplaced { outside: bool },
 }
 
@@ -58,8 +59,7 @@ enum SequenceDraft {
     Next,
     /// Skips this many sequence numbers, so that command groups arrive out of order.
     Ahead(u64),
-    /// Reuses the sequence number that is this far below the next unused number. If a command group was already sent
-    /// with that number, its commands are repeated.
+    /// Goes back this many sequence numbers, to resend an earlier command group.
     Retry(u64),
 }
 
@@ -73,7 +73,7 @@ enum CommandDraft {
 pub(super) enum OperationDraft {
     /// An operation that is sent unchanged.
     Literal(Operation),
-    /// An operation on a billing account. Its times are relative to the time of the newest batch.
+    /// An operation on a billing account. The times in the operation are offsets from the time of the newest batch.
     Billed(Operation),
     Log {
         shard: ShardRef,
@@ -106,8 +106,8 @@ pub(super) struct EntryDraft {
     terms: Terms,
 }
 
-/// An idempotency key, drawn from a small set so that keys repeat. A given key and fingerprint always carry the same
-/// request.
+/// An idempotency key, drawn from a small set so that keys repeat. Requests with the same key and fingerprint always
+/// contain the same operations.
 #[derive(Clone, Debug)]
 struct KeyDraft {
     key: u8,
@@ -185,7 +185,7 @@ fn settings() -> impl Strategy<Value = Settings> {
     let keys = prop::sample::select(vec![1, 20, 100, 5000]);
     // Keep the capacity small, so that some idempotency keys are rejected.
     let keys = keys.prop_map(|retention_ms| KeySettings { retention_ms, responses_max: 8 });
-    // The quotas are small, so that they are reached. One shard is sometimes exempt.
+    // Keep the quotas small, so that some requests exceed them. Sometimes exempt `shard-1` from the quotas.
     let bytes = prop::sample::select(vec![69, 140, 260, 500, 5000]);
     let objects_max = prop::sample::select(vec![None, Some(1), Some(4), Some(7)]);
     let quota = (bytes, objects_max, any::<bool>()).prop_map(|(bytes, objects_max, is_exempt)| {
@@ -274,11 +274,11 @@ fn client_operation() -> impl Strategy<Value = OperationDraft> {
     ]
 }
 
-/// The name that all operations on metered limits use, both as the policy type and as the customer's identifier.
+/// The policy type of all generated billing operations. It is also their customer's identifier.
 pub(super) const BILLED: &str = "billed";
 
-/// Generates operations on one billing account. Its daily billing periods are anchored to end within the test's first
-/// seconds.
+/// Generates operations on one billing account. The account's daily billing period is set to end a few seconds into the
+/// test.
 fn billed() -> impl Strategy<Value = OperationDraft> {
     let space = namespace().id();
     let object = || namespace().object(BILLED);
@@ -290,8 +290,7 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
         "a=3/25ms",
         "b=2/day,metered",
     ];
-    // Sometimes add a token bucket limit. The state machine keeps a customer's expired overrides stored for longer if
-    // the policy has a token bucket, and that case must be covered too.
+    // Sometimes add a token bucket, to cover policies that have both a metered limit and a rate limit.
     let limits =
         (prop::sample::select(texts.to_vec()), any::<bool>()).prop_map(|(text, has_bucket)| {
             let metered = Limit { metered: true, ..text.parse().unwrap() };
@@ -299,8 +298,7 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
                 let bucket = "rate=9/20ms,token-bucket".parse().unwrap();
                 Limits::new(vec![metered, bucket]).unwrap()
             } else {
-                // Convert with `into`, because the validation in `Limits::new` would reject the metered limit with a 25
-                // ms window.
+                // Bypass `Limits::new`, because it rejects `a=3/25ms` as a metered limit.
                 metered.into()
             }
         });
@@ -386,7 +384,7 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
     prop_oneof![20 => operation.prop_map(OperationDraft::Billed), 1 => settle()]
 }
 
-/// Selects up to two of the limit changes in `texts`.
+/// Picks up to two of `texts` at random, and parses each as a limit change.
 fn changes(texts: &'static [&'static str]) -> impl Strategy<Value = LimitChanges> {
     prop::sample::subsequence(texts, 0..3)
         .prop_map(|texts| texts.into_iter().map(|text| LimitChange::parse(text).unwrap()).collect())
@@ -448,7 +446,7 @@ fn operator_operation() -> impl Strategy<Value = OperationDraft> {
     let witnessed = (0..2u128, 0..3u64, notes).prop_map(|(incarnation, size, notes)| {
         Operation::Witnessed(CosignedNotes { incarnation, size, notes })
     });
-    // Some legal holds cover all times, so that they block redactions.
+    // Give some legal holds an unlimited time range, so that they block redactions.
     let times = prop_oneof![2 => (0..1_000u64, 0..1_000u64), 1 => Just((0, u64::MAX))];
     let times = prop::option::of(times);
     let hold = (0..2u8, times).prop_map(|(name_, times)| {
@@ -479,7 +477,7 @@ fn operator_operation() -> impl Strategy<Value = OperationDraft> {
     ]
 }
 
-/// Generates a policy change for one of two types in one of two namespaces. Only one namespace has limiters.
+/// Generates a policy change. Some changes go to a second namespace that has no limiters.
 fn set_policy() -> impl Strategy<Value = SetPolicy> {
     let limits = prop::option::weighted(0.85, limits());
     let parts = (prop::bool::weighted(0.2), 0..2u8, limits, any::<bool>());
@@ -510,7 +508,7 @@ fn set_plan_or_terms() -> impl Strategy<Value = Operation> {
     prop_oneof![plan, terms]
 }
 
-/// Generates atomic checks, usually with a reservation, under fixed-window or concurrency limits.
+/// Generates an atomic group of checks against fixed-window or concurrency limits. Most groups also make a reservation.
 fn check_all() -> impl Strategy<Value = CheckAll> {
     let limits = prop_oneof![
         2 => limits().prop_map(|limits| Limits::from(limits[0].clone())),
@@ -576,7 +574,8 @@ fn settle() -> impl Strategy<Value = OperationDraft> {
         .prop_map(|(back, object, settlement)| OperationDraft::Settle { back, object, settlement })
 }
 
-/// Generates named fixed-window limits. The oracle covers the other algorithms, and named limits whose windows change.
+/// Generates named fixed-window limits. Each name always has the same window length. The tests in `oracle` cover
+/// changing window lengths and the other algorithms.
 fn limits() -> impl Strategy<Value = Limits> {
     let names = prop::sample::subsequence(vec![("minute", 10), ("hour", 25), ("day", 50)], 1..4);
     let fields = prop::array::uniform3((0..4u64, prop::bool::weighted(0.15)));
@@ -623,7 +622,8 @@ fn import() -> impl Strategy<Value = OperationDraft> {
     let ago_ms = prop_oneof![6 => 1..8u64, 3 => 8..200u64, 1 => Just(0u64)];
     let id = prop::sample::select(vec!['a', 'b', 'c']);
     let text = prop_oneof![12 => Just(0u8), 1 => Just(1)];
-    // The shard numbers overlap those of log operations, so that some shards receive both imports and appends.
+    // Import into some of the shards that `OperationDraft::Log` appends to, so that a shard can get both kinds of
+    // writes.
     let entry = (1..5u8, ago_ms, id, text, terms())
         .prop_map(|(shard, ago_ms, id, text, terms)| EntryDraft { shard, ago_ms, id, text, terms });
     (any::<bool>(), prop::collection::vec(entry, 0..6))
@@ -657,7 +657,7 @@ fn name(number: u8) -> String {
     format!("name-{number}")
 }
 
-/// Returns the constant limit of one of the first [`FIXED_LIMITERS`] limiters, or `None` for any other limiter.
+/// Returns the limit that `limiter` always uses, or `None` if its limit varies.
 fn fixed_limit(limiter: u8) -> Option<Limit> {
     [Limit::new(2, 50), Limit::new(1, 10)].get(usize::from(limiter)).cloned()
 }

@@ -80,8 +80,7 @@ fn cost_is_billed_to_allowance_then_credits_then_overage() {
 
 #[test]
 fn reservations_and_direct_charges_of_equal_cost_produce_the_same_bill() {
-    // Keep the simulated API calls short, so that every commit succeeds. An expired reservation can be committed for
-    // only five minutes.
+    // Keep these times short, because a commit fails if its reservation expired more than five minutes ago.
     let times_ms = (0..100_000u64, 0..100_000u64);
     let on_expiry = select(&[OnExpiry::Release, OnExpiry::Charge][..]);
     let reserve = (0..60u64, select(&[1, 50_000, HOUR_MS][..]), on_expiry);
@@ -155,8 +154,8 @@ fn changing_one_customer_setting_leaves_all_other_settings_unchanged() {
                     let expected = &mut expected[usize::from(identifier)];
                     expected.remove(term);
                     expected.extend(after.get(term).map(|value| (term.to_owned(), value.clone())));
-                    // A plan change that is scheduled for the end of the billing period is rescheduled when that period
-                    // changes.
+                    // If a plan change is waiting for the end of the billing period, then changing the billing period
+                    // also moves the time of the plan change.
                     if let Some(pending) = expected.get_mut("pendingPlan")
                         && term == "billingPeriod"
                         && pending["atPeriodEnd"] == true
@@ -220,8 +219,8 @@ fn usage_log_records_the_author_of_every_change_to_a_bill_or_to_customer_terms()
                     Action::Statement(statement) if is_wait && statement.author.is_none() => {
                         continue;
                     }
-                    // Late usage in a billing period that had no statement logs a new statement, so treat that as a
-                    // correction too.
+                    // Backdated usage is logged as a correction, or as a statement if its day has no statement yet.
+                    // Treat both alike.
                     Action::Statement(statement) | Action::Correction(statement) => {
                         ("correction", &statement.author)
                     }
@@ -257,7 +256,7 @@ enum Step {
     Reserve {
         estimate: u64,
     },
-    /// Commits an open reservation. `back` is its position, counted from the newest.
+    /// Commits an open reservation. `back` is 0 for the newest one, 1 for the one before, and so on.
     Commit {
         back: usize,
         cost: u64,
@@ -323,7 +322,7 @@ enum Effect {
         day: u64,
         cost: u64,
     },
-    /// `returned` contains the amounts refunded from the allowance, the credits and the overage, in that order.
+    /// `returned` splits the refund by how the usage was paid: `[allowance, credits, overage]`.
     Refunded {
         day: u64,
         returned: [u64; 3],
@@ -357,11 +356,11 @@ fn check(identifier: u8, tokens: u64) -> Check {
 
 struct Customer {
     server: Server,
-    /// The allowance that the customer has agreed to.
+    /// The customer's current daily allowance.
     allowance: u64,
-    /// The open reservations, each with its day.
+    /// The id and the creation day of each open reservation.
     reservations: Vec<([u8; 16], u64)>,
-    /// The statements in the usage log by day, with their corrections.
+    /// The statement of each past day, with all corrections applied.
     closed: BTreeMap<u64, Statement>,
     /// The actions that the last step has added to the usage log.
     logged: Vec<Action>,
@@ -493,14 +492,14 @@ impl Customer {
         self.read_meter().map(|meter| meter.grants).unwrap_or_default()
     }
 
-    /// Returns the credits that are valid now.
+    /// Returns the customer's total balance of unexpired credits.
     fn count_credits(&self) -> u64 {
         let Some(Meter { grants, returned, .. }) = self.read_meter() else { return 0 };
         let is_valid = |grant: &&Grant| grant.expires_time.is_none_or(|ms| self.server.now_ms < ms);
         returned + grants.iter().filter(is_valid).map(|grant| grant.balance).sum::<u64>()
     }
 
-    /// Returns the total usage and the overage of each day with usage, including today.
+    /// Returns `(total usage, overage)` for each day, including today. Omits days without usage.
     fn read_totals(&self) -> BTreeMap<u64, (i64, i64)> {
         let record = BillingRecord::default();
         let open = self.read_meter().into_iter().flat_map(|meter| meter.into_statements(&record));
@@ -530,8 +529,8 @@ enum TermStep {
     Charge {
         identifier: u8,
     },
-    /// Sets the customer setting named `term` to a JSON value, or removes that setting. For a limit override, `term` is
-    /// the name of the limit. Times in the value are relative to the current time.
+    /// Sets a customer setting, or removes it if `value` is `None`. `term` names either a setting such as `plan`, or a
+    /// limit to override. Times in `value` are offsets from the current time.
     Set {
         identifier: u8,
         term: &'static str,

@@ -23,7 +23,7 @@ use crate::limits::schedule::Task;
 use crate::limits::terms::TermsRecord;
 use crate::*;
 
-/// Panics unless the tables satisfy all invariants, and contain everything that the state machine keeps in memory.
+/// Asserts that the tables satisfy all invariants, and that the state machine can be rebuilt from the tables alone.
 pub(super) fn assert_invariants(machine: &Machine, rows: &Memory) {
     assert_eq!(Machine::load(rows).unwrap(), *machine, "the loaded machine must be identical");
     let (limiters, shards) = objects(rows);
@@ -61,8 +61,8 @@ fn objects(rows: &Memory) -> (Limiters, Shards) {
     (limiters, shards)
 }
 
-/// Asserts that each cell (the counts of one identifier) has exactly one expiry alarm. A limiter must have a row only
-/// while it has cells, and that row must store their total size.
+/// Asserts that each cell (the counts of one identifier) has exactly one expiry alarm. Also asserts that each stored
+/// limiter has at least one cell, and records the total size of its cells.
 fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     let mut counted = Limiters::new();
     let mut expected = BTreeSet::new();
@@ -152,8 +152,8 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     assert_eq!(found, days, "the day table must match the shards");
 }
 
-/// Asserts that every audit entry has a unique offset in its namespace's feed. Returns the keys of the index rows that
-/// the feeds may have.
+/// Asserts that every audit entry has a unique offset in its namespace's feed. Returns the keys that the feeds are
+/// expected to have in `Table::Index`.
 fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
     let mut offsets = BTreeSet::new();
@@ -175,8 +175,8 @@ fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
             from = extent.next_sequence();
         }
     }
-    // Each feed also has rows that record its last offset and its expired entries. Always allow those rows, because
-    // they remain after all audit shards of the feed have been deleted.
+    // Add the keys of each feed's metadata rows. Read them from the table, because these rows remain after all of the
+    // feed's shards are deleted.
     let bytes = keys::last_extent_key(NamespaceId([0; 8])).len();
     let own = rows.table(Table::Index).map(|(key, _)| key.to_vec());
     keys.extend(own.filter(|key| key.starts_with(&[u8::MAX; 8]) && key.len() == bytes));
@@ -283,8 +283,7 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     );
 }
 
-/// Asserts that the stored numbers of policies and customer terms are correct, and that each policy has a unique
-/// revision.
+/// Asserts that the counts in `PolicyTotals` match the stored rows, and that each policy has a unique revision.
 fn assert_policies(rows: &Memory) {
     let PolicyTotals { policies, identifiers, changes } = policy::load_totals(rows).unwrap();
     let stored = policy::list(rows).unwrap();
@@ -367,7 +366,8 @@ fn alarms(rows: &Memory, kind: Alarm) -> BTreeSet<Vec<u8>> {
     keys.filter(|key| key[0] == kind as u8).collect()
 }
 
-/// Asserts that ticks can find every reservation to expire it, and that the stored numbers of reservations are correct.
+/// Asserts that every reservation is scheduled for expiry or removal, and that the stored reservation counts are
+/// correct.
 fn assert_reservations(rows: &Memory) {
     let totals = reservation::load_totals(rows).unwrap();
     let mut expected = BTreeSet::new();
@@ -531,8 +531,8 @@ fn assert_tasks(rows: &Memory) {
         let is_swept = orphans.range(keys::terms_key(number, "")..=key.to_vec()).next().is_some();
         assert_ne!(is_swept, policies.iter().any(|policy| policy.record.number == number));
     }
-    // Ignore extra `RemovePeriod` tasks. If the clock is set back, a billing period can close twice and schedule its
-    // removal twice, which is harmless.
+    // Ignore extra `RemovePeriod` tasks, which are harmless. They appear if the clock is set back and a billing period
+    // closes twice.
     tasks.retain(|alarm| Task::parse(alarm).unwrap().0 != Task::RemovePeriod);
     assert_eq!(tasks, expected);
 }

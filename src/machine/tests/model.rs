@@ -29,7 +29,7 @@ use crate::format::WITNESS_NOTES_MAX;
 use crate::limits::limiter::{Cell, CountMode};
 use crate::*;
 
-/// The expected state of the state machine, in the simplest form.
+/// The state that the real state machine is expected to have.
 #[derive(Default)]
 pub(super) struct Model {
     now_ms: u64,
@@ -39,7 +39,7 @@ pub(super) struct Model {
     version: u8,
     settings: Settings,
     settings_changes: u64,
-    /// The numbers of sessions and shards ever created.
+    /// The total number of sessions ever created.
     pub(super) sessions_created: u64,
     shards_created: u64,
     sessions: BTreeMap<u64, SessionRecord>,
@@ -54,7 +54,7 @@ pub(super) struct Model {
     key_usage: Vec<([u8; 16], u64, usize)>,
     /// The policies, by namespace and type.
     policies: BTreeMap<(NamespaceId, String), ModelPolicy>,
-    /// The number of deleted policies whose customer terms still await removal by a tick.
+    /// The number of deleted policies that still have customer terms stored. A later tick removes those terms.
     orphaned: u64,
     /// Whether a policy was ever stored, even if it was removed since.
     had_policies: bool,
@@ -100,7 +100,7 @@ struct ModelCell {
     limits: BTreeMap<Option<String>, History>,
 }
 
-/// The requests that a limit has counted in its window.
+/// The requests that count towards one limit in its current window.
 #[derive(Clone, Default, PartialEq)]
 struct History {
     /// The cost of each request. A refund is negative.
@@ -114,7 +114,7 @@ impl History {
         self.counted.iter().fold(0, |count, requests| count.saturating_add_signed(*requests))
     }
 
-    /// Returns the time at which the counted requests expire, even if a later check specifies a longer window.
+    /// Returns the time at which the counted requests expire.
     fn ends_ms(&self) -> u64 {
         self.window_ms.map_or(0, |(_, ends_ms)| ends_ms)
     }
@@ -182,10 +182,10 @@ struct ModelShard {
     /// The number of removed entries.
     removed: usize,
     is_sealed: bool,
-    /// The time of the shard's first change since the audit ledger last recorded its Merkle tree head.
+    /// The time of the shard's oldest change that the audit ledger has not recorded yet.
     changed_ms: Option<u64>,
-    /// The time of the shard's next expiry check, if an import of expired entries or a legal hold has postponed that
-    /// check.
+    /// If set, the shard keeps all its entries until this time plus the retention period. Set by a legal hold, or by an
+    /// import of entries that have already expired.
     postponed_ms: Option<u64>,
     /// The time, the indexed fields and the body of each entry.
     entries: Vec<(u64, Terms, Bytes)>,
@@ -540,7 +540,7 @@ impl Model {
         let now_ms = self.now_ms;
         let id = (refund.object.id, refund.identifier.clone());
         if matches!(refund.scope, RefundScope::Billed { at_ms: Some(_), .. }) {
-            // The model never receives a policy with a metered limit, so this refund cannot match a policy.
+            // This refund requires a metered limit, and the model's policies never have one.
             return Outcome::Rejected(Rejection::NoPolicy);
         }
         let mut cell = self.cells.get(&id).cloned().unwrap_or_default();
@@ -722,7 +722,7 @@ impl Model {
         sizes
     }
 
-    /// Returns the rejection if an object may not grow to `after` bytes.
+    /// Returns a rejection if growing the object to `after` bytes would exceed a quota.
     fn check_quota(
         &self,
         object: &ObjectRef,
@@ -846,8 +846,8 @@ impl Model {
         Outcome::Imported(status)
     }
 
-    /// Imports one entry. `full` contains the quota rejection of each object that has already rejected an entry of this
-    /// import.
+    /// Imports one entry. `full` lists the objects that have already hit a quota during this import, each with its
+    /// rejection status.
     fn import_entry(
         &mut self,
         entry: &ImportedEntry,

@@ -31,7 +31,7 @@ impl Replica {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..super::seeded::config() })]
 
-    /// The state machine's outcomes and tables equal the model's.
+    /// After each batch, the state machine and the model must have the same outcomes and the same state.
     #[test]
     fn state_machine_matches_the_reference_model(drafts in drafts(2 * TTL_MS)) {
         let mut model = Model::default();
@@ -45,7 +45,7 @@ proptest! {
         }
     }
 
-    /// The invariants of the tables also hold while reservations are made, settled and expired.
+    /// The replica asserts the invariants in `invariants.rs` after each batch.
     #[test]
     fn random_batches_preserve_table_invariants(drafts in drafts(2 * TTL_MS)) {
         let mut replica = Replica::new();
@@ -98,8 +98,8 @@ proptest! {
         }
     }
 
-    /// Moves the clock forward and back at random between batches. Afterwards, a bounded number of ticks must finish
-    /// all work that is due, so that the leader would not tick forever.
+    /// Moves the clock forward and back at random between batches. Then checks that a bounded number of ticks finishes
+    /// all due work, so that a real leader would not tick forever.
     #[test]
     fn clock_changes_preserve_table_invariants(
         drafts in drafts(1_000),
@@ -142,7 +142,7 @@ proptest! {
     }
 }
 
-/// Whether the reference model supports all commands in `group`. It does not support atomic checks, reservations or
+/// Whether the reference model supports all commands in `group`. The model lacks atomic checks, reservations and
 /// metered limits.
 fn is_modelled(group: &Group) -> bool {
     group.commands.iter().flat_map(Command::operations).all(|operation| match operation {

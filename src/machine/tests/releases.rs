@@ -19,7 +19,7 @@ use crate::{Batch, Machine, VERSION_MAX};
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/formats");
 const FILE: &str = "raft-logs.json.gz";
 
-/// The batches that one golden script has applied, and the resulting state hash, in hexadecimal.
+/// The batches that one golden script applied, and the resulting state hash. Both are hex-encoded.
 #[derive(Serialize, Deserialize)]
 struct Log {
     script: String,

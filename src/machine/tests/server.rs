@@ -1,4 +1,5 @@
-//! A test server that wraps the state machine in a client's interface, and a runner for random test cases.
+//! Provides `Server`, which lets tests send requests directly to a state machine, and `run_cases`, which runs random
+//! test cases.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -20,8 +21,8 @@ pub(super) const HOUR_MS: u64 = 3_600_000;
 
 pub(super) type TestResult<T = ()> = Result<T, TestCaseError>;
 
-/// Runs random cases until the state machine has executed the given number of operations. The environment variable
-/// `ORACLE_OPERATIONS` overrides that number. `test` returns the [`Server::operations`] of its case.
+/// Runs random cases until they have executed a total of `operations` operations. The environment variable
+/// `ORACLE_OPERATIONS` overrides that total. `test` runs one case and returns how many operations it executed.
 pub(super) fn run_cases<S: Strategy>(
     operations: u64,
     cases: S,
@@ -57,7 +58,7 @@ pub(super) fn parse_limits(text: &str) -> Limits {
     Limits::new(text.split(' ').map(|limit| limit.parse().unwrap()).collect()).unwrap()
 }
 
-/// Parses changes of limits that are separated by spaces.
+/// Parses a space-separated list of limit changes.
 pub(super) fn parse_changes(text: &str) -> LimitChanges {
     text.split_whitespace().map(|change| LimitChange::parse(change).unwrap()).collect()
 }

@@ -180,7 +180,8 @@ mod tests {
         }
     }
 
-    /// Returns the scalars at `path` in a parsed value, or all of them if there is no path.
+    /// Returns the scalars at `path` in `value`. If `path` is `None`, returns every scalar in
+    /// `value`.
     fn scalars<'a>(value: &'a Value, path: Option<&[&str]>) -> Vec<&'a Value> {
         match (value, path) {
             (Value::Array(all), _) => all.iter().flat_map(|it| scalars(it, path)).collect(),

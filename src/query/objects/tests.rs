@@ -63,7 +63,8 @@ fn namespace() -> Namespace {
     Namespace::new("script-RateLimiter")
 }
 
-/// Stores a limiter with these identifiers. The first has one request, the second has two, and so on.
+/// Stores a limiter with these identifiers. The first identifier gets a request count of 1, the
+/// second a count of 2, and so on.
 fn put_limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
     let mut usage = LimiterSize::default();
     for (index, identifier) in identifiers.iter().enumerate() {
@@ -82,7 +83,7 @@ fn put_limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
     log.rows.put(Table::Object, keys::object(object), codec::encode(&record));
 }
 
-/// Returns the objects of all pages of a list. Calls `between` after each page.
+/// Lists the objects page by page, and returns them all. Calls `between` after each page.
 fn pages(
     store: &mut Store,
     prefix: &str,
@@ -214,7 +215,8 @@ fn showing_a_limiter_returns_all_of_its_identifiers() {
     let shown = show(&store, &unnamed, 9, None, 0).unwrap().unwrap();
     let value = br#"{"count":1,"windowStart":7}"#.as_slice();
     assert_eq!(shown.storage, [("ratelimit:x".to_owned(), Bytes::from_static(value))]);
-    // The stored object has no name, but looking it up by name gives the same result.
+    // The object's name was not stored. A lookup by name still works, because the id is derived
+    // from the name.
     let by_name = namespace().object("secret");
     assert_eq!(show(&store, &by_name, 9, None, 0).unwrap().unwrap().storage, shown.storage);
     assert_eq!(show(&store, &namespace().object("nobody"), 9, None, 0).unwrap(), None);

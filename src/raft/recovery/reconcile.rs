@@ -59,7 +59,8 @@ mod tests {
 
     /// The Raft terms of the committed entries.
     const COMMITTED: [u64; 5] = [1, 1, 1, 3, 3];
-    /// Stale logs that a power failure may leave. They are too short, or contain entries of a deposed leader.
+    /// Stale Raft logs that a power failure may leave behind, written as the term of each entry.
+    /// Each log is too short or contains entries from a deposed leader.
     const STALE: [&[u64]; 6] = [
         &[1, 1],
         &[1, 1, 1, 2],

@@ -86,7 +86,7 @@ fn a_leader_pauses_heartbeats_when_stalled_but_not_when_merely_slow() {
 }
 
 #[test]
-fn an_unreachable_leader_pauses_heartbeats_until_it_is_replaced() {
+fn a_leader_that_no_peer_can_call_stops_sending_heartbeats_until_it_is_replaced() {
     let mut node = Scenario::new();
     node.observed.callers.clear();
     assert_eq!(node.verdict_after(PATIENCE), Verdict { silent_term: Some(1), ..HEALTHY });
@@ -168,7 +168,7 @@ fn the_leader_finishes_a_pending_membership_change_before_it_updates_a_peer_addr
     assert_eq!(node.actions_during(3 * check), [stored]);
 }
 
-/// `Supervisor::step` asserts the invariants, so this test only has to drive it.
+/// `Supervisor::step` asserts the invariants itself, so this test only supplies random input.
 #[test]
 fn supervisor_invariants_hold_for_random_observations() {
     let mut node = Scenario::new();

@@ -201,8 +201,8 @@ fn reading_a_corrupt_or_missing_raft_log_entry_fails_with_its_index() {
     assert!(error.to_string().contains("entry 4 is missing"), "{error}");
 }
 
-/// Modifies the newest write-ahead log in `dir`. `change` receives the file's bytes, and an offset inside an entry that
-/// is filled with `byte`.
+/// Edits the newest write-ahead log file in `dir`. Finds the entry that is filled with `byte`, and
+/// calls `change` with the file's bytes and an offset inside that entry.
 fn modify_newest_wal(dir: &TempDir, byte: u8, change: impl FnOnce(&mut Vec<u8>, usize)) {
     let names = files::list_names(dir.path()).unwrap();
     let newest = names.into_iter().rfind(|name| name.ends_with(".log")).unwrap();
@@ -221,7 +221,8 @@ fn a_torn_log_tail_is_discarded_and_synced_entries_are_kept() {
         let last = last.clone();
         move |db| {
             sync_wal(db)?;
-            // The write reached the file, but the power failed before any caller was notified.
+            // If `last` is set, simulate a power failure after the write reaches the file but
+            // before it is acknowledged.
             if last.load(Ordering::SeqCst) { Err(io::Error::other("no power")) } else { Ok(()) }
         }
     })
@@ -337,12 +338,12 @@ fn dropping_the_last_log_handle_on_the_sync_thread_does_not_deadlock() {
         }),
     )
     .unwrap();
-    // After it is synced, this purge queues a job for the background thread. That must also work
-    // while the log is closing.
+    // Start a purge just before closing the log. The sync thread must still be able to queue the
+    // purge's background job.
     log.purge_to(0, b"zero").unwrap();
     drop(log);
     dropped.send(()).unwrap();
-    // Wait for the sync thread to exit, which closes the RocksDB instance.
+    // Wait until the sync thread has exited and RocksDB is closed.
     ended.recv().unwrap_err();
     assert_eq!(all(&open(&dir)), entries(1..2));
 }

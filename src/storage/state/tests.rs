@@ -33,7 +33,7 @@ fn effects(writes: impl IntoIterator<Item = Write>) -> Effects {
     Effects { writes: writes.into_iter().collect(), ..Effects::default() }
 }
 
-/// Commits entry `index`, which writes its index into two tables.
+/// Commits a Raft log entry that writes `index` into two tables.
 fn commit(state: &StateStore, index: u64) {
     let value = index.to_string();
     let writes =
@@ -42,8 +42,8 @@ fn commit(state: &StateStore, index: u64) {
     state.commit(effects(writes), index, mark.into_bytes(), None).unwrap();
 }
 
-/// Asserts that both tables contain exactly what [`commit`] wrote up to the Raft log index in
-/// `position`. Returns that index.
+/// Asserts that the `Cell` and `Entry` tables contain exactly what [`commit`] wrote up to
+/// `position.index`. Returns that index.
 fn assert_consistent(state: &impl View, position: &StatePosition) -> Option<u64> {
     let count = state.get(Table::Cell, b"count").unwrap();
     let entries = state.scan(Table::Entry, b"", b"9999", usize::MAX).unwrap();
@@ -62,8 +62,8 @@ fn keys(rows: Vec<Row>) -> Vec<String> {
     rows.into_iter().map(|(key, _)| String::from_utf8(key).unwrap()).collect()
 }
 
-/// Copies the files that a node would find after a crash. Waits until RocksDB is idle, so that no file changes
-/// meanwhile.
+/// Copies the files that a node would find after a crash. First waits until RocksDB is idle, so
+/// that the files do not change during the copy.
 fn copy_after_crash(state: &StateStore, dir: &Path) -> TempDir {
     while state.shared().is_flushing.load(Ordering::Acquire) {
         std::thread::yield_now();
@@ -73,8 +73,8 @@ fn copy_after_crash(state: &StateStore, dir: &Path) -> TempDir {
     files::copy_as_if_crashed(dir)
 }
 
-/// The table file is corrupted before the first snapshot is built. A checksum computed while
-/// building the snapshot would match the corrupt bytes, so it could not reveal the corruption.
+/// The SST file is already corrupt when the first snapshot is built. The store can detect the
+/// corruption only if it kept the checksum from when the file was written.
 #[test]
 fn a_table_file_corrupted_before_a_snapshot_is_rejected_by_sender_and_receiver() {
     use crate::VerifyingReader;
@@ -106,8 +106,8 @@ fn a_table_file_corrupted_before_a_snapshot_is_rejected_by_sender_and_receiver()
     read(sent.path()).unwrap_err();
     assert!(state.corruption_monitor().fault().unwrap().detail().contains("checksum mismatch"));
 
-    // The receiver must reject the file both with its original checksum and with a checksum of the
-    // corrupt bytes. The second case occurs if a backup is made from an already corrupt file.
+    // The receiver must reject the corrupt file, even if the sender supplies a checksum that
+    // matches the corrupt bytes.
     for crc32c in [table.crc32c, files::size_and_crc(&dir.join(&table.name)).unwrap().1] {
         let snapshots = Snapshots::open(target_dir.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
@@ -189,7 +189,7 @@ fn a_corrupt_pointer_to_the_active_state_directory_causes_no_data_loss() {
     for corrupt in ["", "3\n", "11\n", "q\n", "1"] {
         fs::write(&name, corrupt).unwrap();
         match StateStore::open(dir.path(), OPTIONS) {
-            // A missing trailing newline is accepted.
+            // Only "1" is accepted: it names the right directory and merely lacks the newline.
             Ok(state) => assert_eq!((corrupt, state.position().index), ("1", Some(1))),
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}"),
         }
@@ -225,8 +225,7 @@ fn an_automatic_flush_persists_all_tables_consistently() {
 
 #[test]
 fn overfull_memtables_are_flushed_atomically() {
-    // Combine the smallest memory limit with the heaviest load (unflushed rows with long keys, and
-    // large entries) to overfill the memtables.
+    // Overfill the memtables by writing long keys and large entries to a small write buffer.
     let dir = TempDir::new().unwrap();
     let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
     let state = StateStore::open(dir.path(), options).unwrap();
@@ -403,8 +402,8 @@ fn deleted_shards_free_their_disk_space() {
     assert!(after < before / 10, "{after} of {before} bytes are left");
     assert_eq!(state.scan(Table::Entry, &[], &[0xFF], usize::MAX).unwrap().len(), 100);
 
-    // When only part of a shard expires, its rows are deleted individually rather than as a range.
-    // Their space is not freed until `compact_deleted` is called.
+    // Delete rows one by one, as happens when only part of an audit log expires. Their disk space
+    // is not freed until `compact_deleted` is called.
     let delete = |key: u64| Write::Delete { table: Table::Entry, key: key.to_be_bytes().to_vec() };
     state.commit(effects((1900..1990).map(delete)), 3, b"".to_vec(), None).unwrap();
     state.compact_deleted().unwrap();
@@ -465,7 +464,8 @@ fn installing_a_checkpoint_reproduces_the_source_state() {
     assert_eq!(assert_consistent(&target, &target.position()), Some(20));
     assert_eq!(content_hash(&target), hash);
     assert!(target.flushed().includes_index(20));
-    // An open snapshot still reads the old state, which is removed with its last reader.
+    // The snapshot `before` still reads the old state. The old state's directory is removed when
+    // that snapshot is dropped.
     assert_eq!(assert_consistent(&before, &before.position().unwrap()), Some(3));
     assert_eq!(files::list_numeric_names(target_dir.path()).unwrap().len(), 2);
     drop(before);
@@ -526,7 +526,7 @@ fn a_checkpoint_includes_cached_rows_that_were_not_yet_flushed() {
     let dir = TempDir::new().unwrap();
     let state = open(&dir.path().join("state"));
     let cell = |index: u64| format!("{:05}", index % CELLS);
-    // Overwrite every cached row repeatedly, and sometimes delete it.
+    // Cycle through the cached rows and overwrite them. Every seventh write is a deletion.
     let write = |index: u64| match index % 7 {
         0 => Write::Delete { table: Table::Cell, key: cell(index).into() },
         _ => put(Table::Cell, &cell(index), &index.to_string()),
@@ -678,8 +678,8 @@ fn prefetching_caches_the_latest_value_of_each_row() {
     state.commit(effects(puts), 1, Vec::new(), None).unwrap();
     drop(state);
 
-    // After reopening, the rows are only on disk. Change one row first, to check that prefetching
-    // keeps its new value.
+    // After reopening, the rows are only on disk. Change one row before the prefetch, to check that
+    // the prefetch does not bring back the old value.
     let state = open(dir.path());
     state.commit(effects([put(Table::Cell, "old07", "changed")]), 2, Vec::new(), None).unwrap();
     state.prefetch_cells([cells("new"), cells("old")].concat()).unwrap();
@@ -739,9 +739,9 @@ fn overfilling_the_cache_never_brings_back_an_old_row_value() {
     };
     let put = Write::Put { table: Table::Cell, key: key(0), value: b"new".to_vec() };
     state.commit(effects([put]), 1, Vec::new(), None).unwrap();
-    // Simulate a prefetch that read its rows before the commit above. Its first rows fill the cache
-    // and evict the new value of key 0. Its last row is the old value of key 0, which must not be
-    // cached.
+    // Simulate a prefetch that read from disk before the commit above. The first prefetched rows
+    // fill the cache and evict the new value of key 0. The last row has the old value of key 0, and
+    // must not be cached.
     let rows = (1..20_000).map(|number| (key(number), None));
     let rows = rows.chain([(key(0), Some(b"old".to_vec()))]);
     assert!(!state.shared().cache_cells(&db, evictions, rows).unwrap());
@@ -816,9 +816,8 @@ fn a_scan_merges_flushed_and_unflushed_rows() {
     }
 }
 
-/// The threads' nice value must be an offset from the process's nice value. With a fixed value, a
-/// node started under `nice` might have to raise the threads' priority. Only root may do that, so
-/// the node would fail to start.
+/// Simulates a node that was started under `nice`. RocksDB's threads must get an even lower
+/// priority than the process.
 #[test]
 #[cfg(target_os = "linux")]
 fn rocksdb_threads_have_a_lower_priority_than_the_process() {

@@ -27,8 +27,8 @@ pub struct Allowance {
 /// The memory allowance for parsing JSON and other text. The per-byte part is large because a
 /// parser may keep several records for a field that takes only a few bytes of input.
 pub const TEXT: Allowance = Allowance { fixed: 64 * 1024, per_byte: 96 };
-/// The memory allowance for decoding tallykeep's binary format. The fixed part is large because
-/// serde preallocates up to a megabyte for each list with a large length prefix, and lists can be
+/// The memory allowance for decoding tallykeep's binary format. The fixed part is large because a
+/// forged length prefix can make serde preallocate up to a megabyte per list, and lists can be
 /// nested.
 pub const VALUE: Allowance = Allowance { fixed: 5 * 1024 * 1024, per_byte: 300 };
 

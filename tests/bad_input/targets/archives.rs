@@ -7,7 +7,8 @@ use tallykeep_api_types::cluster::backup::{File, Reader, write};
 use super::allocation::{VALUE, with_memory_limit};
 use super::{Verdict, is_invalid_data};
 
-/// Reads a whole backup file. Writing an accepted file again must produce the same bytes.
+/// Parses the input as a backup file. If it is valid, asserts that re-encoding it produces the same
+/// bytes.
 pub fn archive(input: &[u8]) -> Verdict {
     let mut bodies: Vec<Vec<u8>> = Vec::new();
     let read = with_memory_limit(input, VALUE, || {
@@ -32,7 +33,8 @@ pub fn archive(input: &[u8]) -> Verdict {
     };
     let mut rewritten = Vec::new();
     let mut bodies = bodies.iter();
-    // `read_all` does not invoke its callback for an empty file, so `bodies` has no element for one.
+    // Empty files are missing from `bodies`, because `read_all` does not invoke its callback for
+    // them.
     let open = |file: &File| {
         let body = if file.bytes > 0 { bodies.next().map(Vec::as_slice) } else { None };
         Ok(body.unwrap_or_default())

@@ -18,8 +18,7 @@ use tallykeep_raft as raft;
 use super::allocation::{TEXT, with_memory_limit};
 use super::{Verdict, assert_client_error, cursors};
 
-/// Parses the input as the body of several rate limit requests, such as a check, a reset and a
-/// refund.
+/// Passes the input to the parsers of several rate limit requests, such as check, reset and refund.
 pub fn check(body: &[u8]) -> Verdict {
     if let Ok(refund) = with_memory_limit(body, TEXT, || api::parse_object::<Refund>(body)) {
         assert_eq!(api::parse_object(json!(refund).to_string().as_bytes()), Ok(refund));
@@ -43,8 +42,8 @@ pub fn check(body: &[u8]) -> Verdict {
     };
     assert_json(body);
     let Check { identifier, r#type, config, cost } = &check;
-    // A valid check body may be an invalid reset body, because only a reset reads `limit`. Compare
-    // the two only if both parse.
+    // Only the reset parser validates `limit`, so it may reject a body that the check parser
+    // accepts. Compare the results only if both parsers succeed.
     if let Ok(reset) = &reset {
         assert_eq!(
             (&reset.identifier, &reset.r#type),
@@ -70,7 +69,8 @@ fn assert_limit(limit: &Limit) {
     assert!(limit.burst.is_none_or(|burst| (1..=REQUESTS_MAX).contains(&burst)));
 }
 
-/// Parses the body of `/log`. Also parses the body and the resulting entry as input for `/admin/import`.
+/// Parses the input both as a `/log` body and as an entry for `/admin/import`. If `/log` accepts
+/// it, asserts that the logged entry can be imported too.
 pub fn log(body: &[u8]) -> Verdict {
     if let Ok(imported) = with_memory_limit(body, TEXT, || fuzzing::parse_import(body)) {
         assert_json(&imported.body);
@@ -80,9 +80,8 @@ pub fn log(body: &[u8]) -> Verdict {
     let entry = match with_memory_limit(body, TEXT, || fuzzing::parse_log_body(body)) {
         Ok(entry) => entry,
         Err(error) => {
-            // A well-formed JSON object may be rejected only for an invalid `type` or `action`.
-            // Otherwise an attacker who controls another field could keep the entry out of the
-            // audit log.
+            // An attacker must not be able to keep an entry out of the audit log. A well-formed
+            // JSON object may therefore be rejected only for an invalid `type` or `action`.
             if let Ok(Value::Object(object)) = serde_json::from_slice(body) {
                 let is_valid = |name: &str| object.get(name).and_then(Value::as_str) > Some("");
                 assert!(!is_valid("type") || !is_valid("action"), "{error}");
@@ -95,14 +94,15 @@ pub fn log(body: &[u8]) -> Verdict {
     assert!(members.len() <= max_bytes, "the entry is much longer than its body");
     assert!(!members.contains(&b'\n'), "the entry contains a newline");
 
-    // The exported entry can be imported, and stays the same, byte for byte.
+    // Add an id and a timestamp, as in an exported entry. Importing the result must not change a
+    // single byte.
     let body = [br#"{"id":"a-1","timestamp":7,"#, &members[..], b"}"].concat();
     assert_json(&body);
     let imported = ParsedImport { at_ms: 7, terms: terms.clone(), body: body.clone().into() };
     assert_eq!(fuzzing::parse_import(&body), Ok(imported));
 
-    // Skip this comparison if serde_json fails, because it rejects numbers beyond the range of a
-    // double, which the audit log accepts.
+    // Compare the fields with those that serde_json finds, if it can parse the entry. Unlike the
+    // audit log, serde_json rejects numbers beyond the range of an `f64`.
     if let Ok(value) = serde_json::from_slice::<Value>(&body) {
         for (name, found) in ["type", "action", "userId", "ip"].iter().zip(terms) {
             let text = value.get(name).and_then(Value::as_str);
@@ -168,7 +168,8 @@ pub fn query(body: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// Formats the filter's `details` as JSON, if there are any. This avoids `Value`, which would round numbers.
+/// Formats the filter's `details` as JSON, or returns `None` if they are empty. Builds the text by
+/// hand, because `serde_json::Value` would round numbers.
 pub(super) fn details_json(filter: &Filter) -> Option<String> {
     let paths = Vec::from_iter(filter.details.iter().map(|(path, values)| {
         let values = Vec::from_iter(values.iter().map(Scalar::as_json));

@@ -20,14 +20,14 @@ use tallykeep_query::{Cursor, Filter, Grouping, Order, Scope};
 use super::allocation::{TEXT, VALUE, with_memory_limit};
 use super::{Verdict, assert_client_error};
 
-/// A query over this log must end within this number of pages.
+/// The maximum number of pages that a query over `LOG` may return.
 const PAGES_MAX: usize = 200;
 const DAYS: u32 = 4;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const ENTRIES_PER_DAY: u64 = 12;
 const TYPES: [&str; 3] = ["red", "green", "blue"];
 
-/// An audit log that spans several days, with all shards in one namespace.
+/// An audit log that spans several days. Each day's entries are stored in a separate shard.
 struct Log {
     store: Memory,
     namespace: Namespace,
@@ -76,7 +76,8 @@ fn shard(namespace: &Namespace, day: u32) -> ObjectRef {
 }
 
 impl Log {
-    /// Returns the entries that match the day and the filter's type, in the filter's order.
+    /// Returns the entries of `day` (or of all days, if `None`) whose type matches `filter`. They
+    /// are sorted by `filter.order`.
     fn expected_entries(&self, day: Option<u32>, filter: &Filter) -> Vec<Bytes> {
         let wanted = self.entries.iter().filter(|(entry_day, kind, _)| {
             day.is_none_or(|day| day == *entry_day)
@@ -112,7 +113,7 @@ impl Log {
     }
 }
 
-/// Asserts that a valid query succeeds, or that its cursor is rejected.
+/// Reads all pages of a query. Panics on any error except `bad_cursor`.
 pub fn assert_pages(filter: &Filter, limit: usize, cursor: Option<&str>) {
     let scope = Scope::Namespace(LOG.namespace.id());
     let cursor = match cursor.map(|text| Cursor::parse(text, &scope, filter, None)).transpose() {
@@ -135,7 +136,8 @@ pub fn assert_count(filter: &Filter, grouping: &Grouping, text: &str) {
     }
 }
 
-/// Asserts that `text`, as a feed cursor and as a usage cursor, is either rejected or survives a round trip.
+/// Parses `text` as a feed cursor and as a usage cursor. Asserts that each cursor that parses
+/// survives a round trip.
 fn assert_other_cursors(text: &str) {
     match with_memory_limit(text.as_bytes(), TEXT, || feed::Cursor::parse(text)) {
         Ok(cursor) => assert_eq!(feed::Cursor::parse(&cursor.to_text()), Ok(cursor)),
@@ -147,7 +149,8 @@ fn assert_other_cursors(text: &str) {
     }
 }
 
-/// Runs a query from a forged cursor. The first three bytes select the scope and filter, the page size, and the mode.
+/// Runs a query from a forged cursor. The first input byte selects the scope and filter, the second
+/// the page size, and the third the mode.
 ///
 /// The mode decides how the remaining bytes are used:
 ///
@@ -195,7 +198,7 @@ pub fn cursor(input: &[u8]) -> Verdict {
 /// shard, boundary) at which it resumes.
 type Parts = ([u8; 8], (Option<u32>, u64, u64));
 
-/// Returns a cursor with a correct checksum, which continues the query at `position`.
+/// Forges a cursor that resumes the query at `position` and has a correct checksum.
 fn forge_cursor(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
     let genuine =
         page(&LOG.store, scope, filter, 1, None, &mut |_| true).expect("the log can be read");

@@ -100,8 +100,8 @@ impl Replica {
         outcomes
     }
 
-    /// Returns the state machine's global fields except the state hash, which depends on how
-    /// commands were batched.
+    /// Returns the state machine's global fields. Omits the state hash, because the hash depends on
+    /// how commands were batched.
     fn registers(&self) -> Option<Registers> {
         let value = self
             .store
@@ -113,6 +113,6 @@ impl Replica {
     }
 }
 
-/// The state machine's global fields (its registers) that precede the state hash, in encoding
-/// order.
+/// The state machine's global fields in the order in which they are encoded, without the final
+/// state hash.
 type Registers = (u64, Clock, u32, u64, u64, u64, u32, (u64, bool));

@@ -1,4 +1,5 @@
-//! The fuzz targets: a function for each decoder, which takes arbitrary bytes and panics if an assertion fails.
+//! Defines one fuzz target per decoder. A target is a function that takes arbitrary bytes and
+//! panics if it finds a bug.
 //!
 //! `fuzz/` runs the targets under libFuzzer, and `tests/bad_input` runs them over the corpus and
 //! its mutations. Besides the absence of panics, the targets check that:
@@ -31,7 +32,7 @@ pub enum Verdict {
     Rejected,
 }
 
-/// A target's name, which is also the name of its corpus, and its function.
+/// A fuzz target's name and function. The target's corpus directory has the same name.
 pub type Target = (&'static str, fn(&[u8]) -> Verdict);
 
 /// All fuzz targets. Each needs a corpus in `fuzz/corpus` and a binary in `fuzz/Cargo.toml`.
@@ -62,7 +63,7 @@ pub fn run(name: &str, input: &[u8]) {
     function(input);
 }
 
-/// Asserts that a parser has accepted only a valid filter.
+/// Asserts that a parsed filter is valid and within the API's limits.
 fn assert_within_bounds(filter: &Filter) {
     filter.validate().expect("a parsed filter is valid");
     assert!(filter.start_ms.max(filter.end_ms) <= Some(TIME_MS_MAX));

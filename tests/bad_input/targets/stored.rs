@@ -63,7 +63,8 @@ fn round_trip_raft(kind: Stored, value: &[u8]) -> Verdict {
     assert_stable_encoding(value, |bytes| fuzzing::reencode_stored(kind, bytes), is_invalid_data)
 }
 
-/// Decodes the row of an audit entry, which has its own encoding and may contain any bytes as its body.
+/// Decodes a stored audit entry. Entries have a custom encoding, and their bodies may contain any
+/// bytes.
 fn entry(value: &[u8]) -> Verdict {
     match EntryRecord::decode(value) {
         Ok(record) => {

@@ -188,8 +188,8 @@ async fn invalid_resets_are_rejected(api: &Api, node: u64) {
     }
 }
 
-/// Covers structural errors only. Unusual text in an entry's fields is sanitized rather than
-/// rejected, which `untrusted_text.rs` tests.
+/// Covers structural errors only. The server sanitizes unusual text in an entry's fields instead of
+/// rejecting it. See `untrusted_text.rs` for those tests.
 async fn invalid_entries_are_rejected(api: &Api, node: u64) {
     let with = |rest: &str| format!(r#"{{"type":"t","action":"a",{rest}}}"#);
     for (body, code, part) in [

@@ -21,7 +21,8 @@ async fn exports_contain_every_entry_in_every_format() {
     let entries: Value = (0..COUNT).map(entry).collect();
     assert_eq!(api.post(1, "/log/batch", entries.to_string()).await.status, 200);
 
-    // Query all entries as one page, newest first. The export must be identical to it.
+    // Fetch all entries with a single query. The response serves as the expected content of the
+    // export.
     let text = api.post(1, "/query", r#"{"type":"many","limit":10000}"#).await.text();
     let page: Value = serde_json::from_str(&text).expect("JSON");
     assert_eq!(page["count"], COUNT);

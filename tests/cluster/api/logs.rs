@@ -46,7 +46,7 @@ async fn an_entry_is_acknowledged_and_found_as_documented(api: &Api) {
     let text = query_by_type(api, 1, "wix_request").await;
     let log: Value = serde_json::from_str(&text).expect("JSON");
     let at_ms = log["entries"][0]["timestamp"].as_u64().expect("a timestamp");
-    // The nodes share this test's clock, but the cluster's time may lag behind it, so allow a second of tolerance.
+    // Allow one second of tolerance, because the cluster's time may lag behind the system clock.
     assert!((before_ms.saturating_sub(1000)..=after_ms + 1000).contains(&at_ms), "{at_ms}");
     let (seconds, nanos) = uuid.get_timestamp().expect("a UUIDv7").to_unix();
     assert_eq!(

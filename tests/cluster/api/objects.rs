@@ -32,8 +32,8 @@ impl Namespace {
         self.id_of(self.mac(name.as_bytes()))
     }
 
-    /// Returns a valid id that is not derived from a name, as Cloudflare's `newUniqueId()` does.
-    /// Uses the byte `fill` instead of random bytes.
+    /// Imitates Cloudflare's `newUniqueId()`, which creates an id without a name. Uses the byte
+    /// `fill` instead of random bytes.
     fn unnamed_id(&self, fill: u8) -> String {
         self.id_of([fill; 16])
     }
@@ -76,8 +76,8 @@ async fn all_routes_share_one_count(api: &Api, limiters: &Namespace) {
     assert_eq!(check(api, 1, &upper, "10.0.0.1").await, 4);
     // Not every client percent-encodes a colon, so a literal colon must address the same limiter.
     assert_eq!(check(api, 1, "/do/RATE_LIMITER/name/wix:10.0.0.1/check", "10.0.0.1").await, 5);
-    // Each identifier in an object has its own count, because the Durable Objects Guide stores counts under
-    // `ratelimit:{identifier}`.
+    // Two identifiers in the same limiter object have separate counts, as in the Durable Objects
+    // Guide.
     assert_eq!(check(api, 1, &format!("{by_id}/check"), "10.0.0.2").await, 1);
     assert_eq!(check(api, 1, &format!("{by_name}/check"), "10.0.0.2").await, 2);
     assert_eq!(check(api, 1, "/check", "wix:10.0.0.2").await, 1, "another object");
@@ -163,8 +163,8 @@ async fn bindings_of_different_worker_scripts_have_separate_object_namespaces() 
     api.log_at(1, &path, r#"{"type":"t","action":"a"}"#).await;
 }
 
-/// The client in the Durable Objects Guide logs to the object `idFromName(today)`. The top-level `/query` must find
-/// those entries together with the entries sent to the top-level `/log`.
+/// The top-level routes `/log` and `/query` must share today's log with the object that is named
+/// after today's date.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn daily_log_is_the_same_whether_addressed_by_name_by_id_or_by_top_level_route() {
     let cluster = TestCluster::start().await;
@@ -172,8 +172,8 @@ async fn daily_log_is_the_same_whether_addressed_by_name_by_id_or_by_top_level_r
     let shards = Namespace::new(&format!("{CLUSTER}-AuditLogger"));
     let entry = r#"{"type":"t","action":"a"}"#;
 
-    // Each object name has its own audit log (a shard), whether or not the name is a date. A query
-    // must return only the entries of that log.
+    // Each object name has its own audit log, whether or not the name is a date. Querying one
+    // object must return only that object's entries.
     for (name, node) in [("2024-01-15", 1), ("not a date", 2)] {
         let encoded = name.replace(' ', "%20");
         let by_name = format!("/do/AUDIT_LOGGER/name/{encoded}");

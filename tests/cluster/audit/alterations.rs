@@ -26,12 +26,12 @@ use crate::support::{Api, CLUSTER, Load, Setup, TestCluster, wait_until};
 enum Detection {
     /// The altered node logs this error when it verifies its audit logs at startup.
     AtStartup(&'static str),
-    /// The next write to the audit log has a different result on the altered node, which the nodes
-    /// notice when they compare their history hashes.
+    /// The next write to the audit log has a different result on the altered node. The nodes notice
+    /// the difference when they compare their history hashes.
     HistoryComparison,
 }
 
-/// One way to tamper with an audit log. `name` is also the name of the log that it is applied to.
+/// One way to tamper with an audit log. Each alteration is applied to its own log, called `name`.
 struct Alteration {
     name: &'static str,
     alter: fn(&mut Log) -> Vec<Write>,
@@ -127,7 +127,8 @@ const ALTERATIONS: &[Alteration] = &[
         detection: Detection::AtStartup("missing"),
     },
     Alteration {
-        // Use a date as the name, because only such logs are listed in the index of daily logs.
+        // This alteration removes the log from the index of daily logs. Only logs named after a
+        // date are in that index.
         name: "2026-01-15",
         alter: |log| {
             let day = log.shard().day.expect("a day");
@@ -237,7 +238,7 @@ struct Log {
     record: ObjectRecord,
     /// The encoded record of each entry.
     entries: Vec<Vec<u8>>,
-    /// Whether the node's record of the last tree that it signed is forged to match the altered entries.
+    /// Whether the attacker also forges the node's record of the last Merkle tree that it signed.
     forges_signed_head: bool,
 }
 
@@ -408,8 +409,8 @@ async fn every_kind_of_audit_log_tampering_on_disk_is_detected() {
             if signatures.len() == 4 {
                 return Ok(());
             }
-            // A slow node may have missed this checkpoint, so log another entry to give the node a new checkpoint to
-            // sign.
+            // A slow node may have missed this checkpoint. Log another entry, so that there is a
+            // new checkpoint to sign.
             log(name, 1).await;
             Err(format!("{} signatures", signatures.len()))
         })
@@ -417,8 +418,8 @@ async fn every_kind_of_audit_log_tampering_on_disk_is_detected() {
     };
 
     let altered = cluster.follower().await;
-    // Test the two kinds of `Detection` in separate rounds. Each kind stops the node, which would
-    // prevent the other kind from being reported.
+    // Test each kind of `Detection` in its own round, because the altered node stops once it
+    // detects tampering.
     let (by_histories, at_startup): (Vec<_>, Vec<_>) = ALTERATIONS
         .iter()
         .partition(|alteration| matches!(alteration.detection, Detection::HistoryComparison));
@@ -509,7 +510,8 @@ async fn audit_log_tampering_is_detected_without_a_client_request() {
     }
 }
 
-/// A record with an unknown version makes the verification fail, but must not be treated as corruption.
+/// A node cannot verify a record with an unknown format version. It must report an error without
+/// treating its data as corrupt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stored_record_in_a_newer_format_is_not_treated_as_corruption() {
     let (name, failure) = ("payments", "cannot verify an audit log");
@@ -555,8 +557,8 @@ async fn node_detects_a_tampered_audit_log_in_a_received_snapshot() {
     let alter = |log: &mut Log| {
         log.rewrite(17);
         let mut writes = log.rebuild();
-        // Add a decoy: a log with another name that points to the same altered entries. Node 3
-        // verifies and signs the decoy first, and must still detect that the real log has changed.
+        // Add a second log, named `decoy`, that shares the altered entries. Node 3 verifies and
+        // signs the decoy first, and must still detect that the real log has changed.
         log.object.id = ObjectId([0; 16]);
         log.shard_mut().title = "decoy".to_owned();
         let alarm = keys::alarm(Alarm::Shard, log.shard().first_ms, &keys::object(&log.object));
@@ -569,9 +571,9 @@ async fn node_detects_a_tampered_audit_log_in_a_received_snapshot() {
     cluster.expect("this node's data is corrupt");
     cluster.expect("a node's audit log differs");
     let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
-    // A node verifies and signs all audit logs at startup. That must finish before the test creates
-    // its log, so that the log stays unsigned. Restart each node to make this step observable: the
-    // ledger then has entries, which the verification metric counts.
+    // Nodes verify and sign all audit logs at startup. Let them finish before creating the test's
+    // log, so that it stays unsigned. The restart is needed because `wait_verified` counts verified
+    // entries, and a new node has none.
     for id in cluster.ids() {
         cluster.terminate(id).await;
         cluster.restart(id);
@@ -584,7 +586,7 @@ async fn node_detects_a_tampered_audit_log_in_a_received_snapshot() {
     assert_eq!(api.post(1, &path, body).await.status, 200);
     cluster.assert_equal_state().await;
 
-    // Stop all nodes. Node 3 keeps the original entries, but must detect the tampering without ever having signed them.
+    // Stop all nodes, and alter the log on nodes 1 and 2. Node 3 keeps the original entries.
     for id in [3, 2, 1] {
         cluster.terminate(id).await;
     }
@@ -592,8 +594,8 @@ async fn node_detects_a_tampered_audit_log_in_a_received_snapshot() {
         alter_disk(&cluster.data(id), &incarnation, &alterations);
         cluster.restart(id);
     }
-    // Wait for the startup verification of nodes 1 and 2. It could otherwise make node 3 check the altered log before
-    // the decoy.
+    // Node 3 must verify the decoy first. Keep it down until nodes 1 and 2 have finished their
+    // startup verification, so that they cannot ask it about the real log.
     for id in [1, 2] {
         cluster.wait_ready_one(id).await;
         wait_verified(&api, id, 600).await;

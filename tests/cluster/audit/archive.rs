@@ -38,7 +38,7 @@ fn read_archive(directory: &Path) -> BTreeMap<PathBuf, String> {
     all
 }
 
-/// The files below a directory that contain a text.
+/// Returns the archive files under `directory` that contain `text` once decompressed.
 pub fn files_containing(directory: &Path, text: &str) -> Vec<PathBuf> {
     read_archive(directory)
         .into_iter()
@@ -47,7 +47,7 @@ pub fn files_containing(directory: &Path, text: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Waits until at least `count` files contain a text.
+/// Waits until at least `count` archive files contain `text`, and returns their paths.
 pub async fn wait_files_containing(directory: &Path, text: &str, count: usize) -> Vec<PathBuf> {
     wait_until(&format!("{count} files contain {text}"), async || {
         let found = files_containing(directory, text);
@@ -69,7 +69,7 @@ async fn run_command(api: &Api, line: &str) -> String {
     stderr
 }
 
-/// The start of a past day, in ms.
+/// Returns the Unix time in milliseconds of midnight UTC, `days_ago` days ago.
 fn midnight_ms(days_ago: u64) -> u64 {
     (now_ms() / DAY_MS - days_ago) * DAY_MS
 }
@@ -102,7 +102,7 @@ async fn assert_redaction(cluster: &TestCluster, filters: &str, code: i32, expec
     );
 }
 
-/// Waits until a query of all time finds no entry of this type, and returns the response.
+/// Waits until all entries of `type_` have expired from `log`. Returns the last query response.
 async fn wait_expired(api: &Api, log: &str, type_: &str) -> Value {
     wait_until(&format!("the entries of {log:?} have expired"), async || {
         let query = json!({"type": type_, "startTime": 0});
@@ -132,8 +132,8 @@ impl Archive {
         Setup { nodes, ..Setup::with(&settings) }
     }
 
-    /// Waits until the archive passes verification under the cluster's trust policy. Verification may fail while the
-    /// leader is writing files.
+    /// Runs `tallykeep verify` on the archive until it succeeds. An attempt may fail if the leader
+    /// is still writing files.
     async fn verify(&self, api: &Api) {
         let (policy, directory) = (self.0.path().join("policy"), self.directory());
         fs::write(&policy, api.get(1, "/ledger/tlog/policy").await.text()).unwrap();
@@ -166,7 +166,7 @@ async fn expired_entries_are_archived_and_queries_report_the_archived_range() {
     let api = cluster.api();
     assert_eq!(api.query(2, &json!({"startTime": 0})).await, json!({"entries": [], "count": 0}));
     let named = |name: &str| format!("/do/AUDIT_LOGGER/name/{name}");
-    // The last log name tests the case in which the escaped name is too long for a directory name.
+    // Once escaped, the last log's name is too long to be a directory name.
     let logs = [String::new(), named("acme"), named("ledger"), named(&"a%2F".repeat(100))];
     let mut ids = Vec::new();
     for log in &logs {
@@ -200,7 +200,8 @@ async fn expired_entries_are_archived_and_queries_report_the_archived_range() {
     })
     .await;
 
-    // Redaction applies to expired entries in the archive, but not to the admin audit log.
+    // The filters must match entries that now exist only in the archive. `--type admin` matches
+    // nothing, because the admin audit log cannot be redacted.
     for (filters, count) in [
         ("--type t", 8),
         ("acme --type t", 2),
@@ -282,9 +283,8 @@ async fn missing_and_corrupt_archive_files_are_rewritten_before_entries_expire()
         read_archive(&directory).values().all(|text| !text.is_empty() && !text.contains("public-"))
     );
 
-    // Redaction skips an entry under a legal hold and an unreadable file, but erases the other
-    // entries. Once the hold is released and the file is repaired, the skipped entries can be
-    // redacted too.
+    // Truncate one archive file, and put another entry under a legal hold. Redaction must skip the
+    // affected entries until the file is repaired and the hold is released.
     let truncated = files_containing(&directory, "secret-cut").remove(0);
     let bytes = fs::read(&truncated).unwrap();
     fs::write(&truncated, &bytes[..bytes.len() - 1]).unwrap();
@@ -357,8 +357,8 @@ async fn redaction_erases_text_from_archive_files_before_and_after_a_restore() {
     assert!(code == Some(0) && stdout.contains("archive     file://"), "{stdout}{stderr}");
     restored.start_node(1).await;
     let api = restored.api();
-    // This entry reuses the index that the redacted entry `late` had before the restore, and must not be mistaken for
-    // that entry.
+    // `other` gets the same position in the log that `late` had in the old cluster. `late` was
+    // redacted, but `other` must keep its text.
     import(api, "other", at_ms + 1, 0).await;
     wait_files_containing(&directory, "secret-other", 1).await;
     assert_eq!(files_containing(&directory, "secret-b").len(), 2);
@@ -366,8 +366,9 @@ async fn redaction_erases_text_from_archive_files_before_and_after_a_restore() {
     let all = api.query(1, &json!({"startTime": 0})).await.to_string();
     assert!(!all.contains("secret-a") && all.contains("secret-other"), "{all}");
 
-    // Entry `b` is in two archive files, but is counted once. Entry `lost` exists only in files from before the
-    // restore. Entry `day` cannot be redacted, because the restored cluster has no record of its log.
+    // The command must redact `other`, `b` and `lost`. It cannot redact `day`, because the restored
+    // cluster does not have that day's log. It therefore exits with 1 and prints the path of the
+    // file that contains `day`.
     assert_redaction(
         &restored,
         "--type old --yes",

@@ -1,5 +1,5 @@
-//! Tests the evidence with which an auditor verifies a log: inclusion proofs, signed checkpoints, and the ledger, which
-//! records the root hashes of all logs.
+//! Tests the evidence that auditors use to verify a log: inclusion proofs, signed checkpoints and
+//! the ledger. The ledger is a special log that records the root hashes of all audit logs.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -26,7 +26,7 @@ async fn fetch_proof(api: &Api, node: u64, log: &str, id: &str) -> Proof {
     Proof::parse(&response.text()).expect("a proof")
 }
 
-/// Verifies a proof using only the trust policy, as an auditor would, and returns the entry.
+/// Verifies `proof` against the public keys in `policy`, and returns the proven entry.
 fn verify_proof(policy: &TrustPolicy, proof: &Proof) -> serde_json::Value {
     let cosigned = policy.check(&proof.signed).expect("signatures of a majority");
     assert!(cosigned.len() >= 2);
@@ -241,7 +241,7 @@ async fn legal_hold_prevents_expiry_and_can_be_released() {
     assert!(actions.contains(&json!("held")) && actions.contains(&json!("released")));
 }
 
-/// Whether a file in this directory or below it contains this text.
+/// Returns whether any file under `directory` contains `text`.
 pub fn contains(directory: &Path, text: &str) -> bool {
     // Ignore errors, because the running node may rename or remove a snapshot directory during the search.
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -277,7 +277,8 @@ async fn redacted_entry_is_erased_from_all_disks_and_keeps_a_valid_proof() {
     let before = fetch_proof(&api, 1, TENANT, &id).await;
     assert!((1..=3).all(|node| contains(&cluster.data(node), secret)));
 
-    // A stopped node cannot erase the text, so the redaction remains pending for it.
+    // Stop one node. The redaction must stay pending until that node is back and has erased the
+    // text.
     let stopped = cluster.follower().await;
     cluster.kill(stopped);
     let node = stopped % 3 + 1;
@@ -352,7 +353,8 @@ async fn wiped_node_signs_checkpoints_with_a_new_key() {
     assert_eq!(changed.len(), 1, "{changed:?}");
     assert!(changed[0].0.contains(&format!("/node{replaced}+")), "{changed:?}");
 
-    // All three nodes sign again, and the earlier proof remains valid under the earlier keys.
+    // New proofs must be signed by all three nodes. The old proof must still pass verification with
+    // the old keys.
     let policy = TrustPolicy::parse(&after).unwrap();
     wait_until("the new key signs", async || {
         let proof = prove_at(other).await;
@@ -365,9 +367,8 @@ async fn wiped_node_signs_checkpoints_with_a_new_key() {
     assert_eq!(announced.iter().filter(|event| event["action"] == "node_key").count(), 4);
 }
 
-/// Announcing a signing key is a write, which is rejected while free disk space is below the
-/// reserve. The test uses a huge reserve to keep the keys of a wiped node and a new member
-/// unannounced.
+/// A wiped or newly added node must announce its signing key to the cluster. The test blocks that
+/// write by setting `disk_reserve_bytes` higher than the free disk space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn signing_key_not_yet_announced_to_the_cluster_causes_no_key_mismatch_warning() {
     let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;

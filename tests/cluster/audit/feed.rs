@@ -141,9 +141,8 @@ async fn feed_cursor_is_rejected_if_unread_entries_have_expired() {
     import(api, ["held1", "held2"].map(|id| (id.to_owned(), held_ms))).await;
     let hold = json!({"reason": "a case", "startTime": held_ms, "endTime": held_ms});
     send_admin_request(api, Method::PUT, "legal-holds/case", hold).await;
-    // Make the expiry take several steps. One step removes a limited number of extents (runs of
-    // consecutive feed entries from one log), and alternating between two logs creates one extent
-    // per entry.
+    // Make the cleanup of expired entries take several steps. The feed stores one record (an
+    // extent) each time it switches logs, so alternate between two days' logs.
     let ids = (0..REMOVE_EXTENTS_MAX + 2).map(|number| format!("{number:04}"));
     import(api, ids.flat_map(|id| [(id.clone(), old_ms), (id, older_ms)])).await;
     let (_, after) = read_to_end(api, json!({})).await;
@@ -205,8 +204,8 @@ async fn feed_cursor_is_rejected_if_a_disk_rollback_lost_entries_that_were_alrea
     let (_, after) = read_to_end(cluster.api(), json!({})).await;
     restart_after_copy(&mut cluster, &snapshot, &data).await;
 
-    // The cursor must stay invalid as the feed grows again. It points first beyond the feed's end, then at the end, and
-    // then before the end.
+    // The cursor `after` points past the lost entry. It must stay invalid even when new entries
+    // fill that position in the feed.
     let (api, body) = (cluster.api(), json!({"cursor": after}).to_string());
     for name in ["a", "b", "a"] {
         api.post(1, "/feed", body.clone()).await.problem(410, "foreign_cursor");
@@ -240,7 +239,8 @@ async fn feed_long_poll_returns_only_entries_that_the_token_may_read() {
     let idle = fetch_page(&api, &json!({"type": "t", "cursor": cursor, "waitMs": 100})).await;
     assert_eq!((&idle["count"], &idle["more"]), (&json!(0), &json!(false)));
 
-    // Start more long polls than the limit on concurrent queries, to show that waiting polls do not count against it.
+    // Start more long polls than the node's limit on concurrent queries. A waiting poll must not
+    // count towards that limit.
     let waiting: Vec<_> = (0..20).map(|_| long_poll(&api, &cursor)).collect();
     let revoked = long_poll(&bound, &cursor);
     wait_open_requests(&api, 21).await;
@@ -279,7 +279,7 @@ async fn log_until_stopped(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn resumed_query_follow_command_appends_a_newline_if_its_output_file_ends_mid_line() {
+async fn following_a_query_into_a_file_that_ends_mid_line_starts_a_new_line() {
     let dir = tempfile::tempdir().unwrap();
     let (position, output) = (dir.path().join("position"), dir.path().join("output"));
     let cluster = TestCluster::start_as(Setup::single("")).await;

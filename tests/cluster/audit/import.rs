@@ -15,7 +15,8 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const DAYS: u64 = 28;
 const FORMATS: [&str; 3] = ["json", "csv", "ndjson"];
 
-/// Runs `tallykeep import`. Returns the exit code, the summary, if there is one, and standard error.
+/// Runs `tallykeep import`. Returns the exit code, the JSON summary (null if none was printed) and
+/// standard error.
 async fn import(
     cluster: &TestCluster,
     file: &Path,
@@ -59,7 +60,7 @@ fn write(dir: &TempDir, name: &str, text: impl AsRef<[u8]>) -> PathBuf {
     path
 }
 
-/// The time `days` days ago.
+/// Returns the Unix time in milliseconds, `days` days ago.
 fn days_ago_ms(days: u64) -> u64 {
     now_ms() - days * DAY_MS
 }
@@ -239,8 +240,8 @@ async fn assert_invalid_rows_are_reported(cluster: &TestCluster, dir: &TempDir) 
     );
     let (code, _, stderr) = import(cluster, &write(dir, "bad.csv", csv), &[]).await;
     assert_eq!(code, Some(1));
-    // The first record has a line break in a cell. The reported row numbers are line numbers, so
-    // the second record is row 4.
+    // The second CSV record is reported as row 4, because the header takes one line and the first
+    // record takes two.
     for row in ["row 2: id: expected", "row 4: its details are not JSON", "row 5: action must"] {
         assert!(stderr.contains(row), "{stderr}");
     }
@@ -255,7 +256,7 @@ async fn assert_conflicting_entries_are_rejected(cluster: &TestCluster, dir: &Te
     assert_eq!(code, Some(0), "{summary} {stderr}");
     assert_counts(&summary, &[("imported", 3)]);
     let more = [
-        // The file repeats an existing entry twice.
+        // `order-1` has already been imported, so both copies count as `alreadyThere`.
         line("order-1", at_ms, ""),
         line("order-1", at_ms, ""),
         line("order-2", at_ms, r#","details":{}"#),
@@ -275,8 +276,9 @@ async fn assert_conflicting_entries_are_rejected(cluster: &TestCluster, dir: &Te
         }
     }
 
-    // Put a duplicate and a conflicting version of entry 999 just after the first batch of 1,000, so that they must be
-    // detected across requests.
+    // Duplicates and conflicts must also be detected across requests. The command sends 1,000
+    // entries per request, so the two extra versions of entry 999 fall just outside the first
+    // request.
     let entry = |number: u32, rest| line(&format!("request-{number:04}"), at_ms + 1, rest);
     let first: String = (0..1000).map(|number| entry(number, "")).collect();
     let long = write(dir, "long", first + &entry(999, "") + &entry(999, r#","z":1"#));

@@ -18,7 +18,7 @@ fn entry(user: &str) -> Value {
     json!({"type": "login", "action": "failed", "userId": user})
 }
 
-/// Runs `tallykeep redact`. Returns the exit code, and all that it has printed.
+/// Runs `tallykeep redact`. Returns the exit code and the combined standard output and error.
 async fn redact(cluster: &TestCluster, line: &str) -> (Option<i32>, String) {
     let (code, stdout, stderr) = cluster.command(&format!("redact --reason request {line}")).await;
     (code, stdout + &stderr)
@@ -49,7 +49,8 @@ async fn redaction_by_user_id_erases_the_matching_entries_from_all_audit_logs() 
     let entries: Vec<_> = (0..500).map(|number| entry([USER, "bob"][number % 2])).collect();
     let batch = json!({"entries": entries}).to_string();
     assert_eq!(api.post(1, &format!("{TENANT}/log/batch"), batch).await.status, 200);
-    // Take a backup to flush the entries to a compressed file, which the redaction must then erase too.
+    // Taking a backup flushes the entries to a compressed file. The redaction must erase their text
+    // from that file too.
     assert_eq!(api.get(1, "/admin/backup").await.status, 200);
     assert!(contains(&cluster.data(1).join("state"), USER));
     api.log(2, entry(USER).to_string()).await;
@@ -138,7 +139,8 @@ async fn redactions_can_be_replayed_from_a_saved_ledger_after_a_restore() {
     let output = restore_nodes(&mut new, &[1], &file).await;
     assert!(output.contains("redact --from-ledger"), "{output}");
     new.start_node(1).await;
-    // This new entry reuses the index of a redacted entry. Replaying the redactions must leave the new entry intact.
+    // Bob's entry takes a log position that was redacted in the old cluster. `--from-ledger`
+    // repeats the old cluster's redactions, but must not erase Bob's entry.
     new.api().log_at(1, &log, entry("bob").to_string()).await;
     assert_eq!(count(new.api(), TENANT, USER).await, 1);
     for (copy, result) in [(bundle, "1 entries were redacted"), (ledger, "0 entries were redacted")]

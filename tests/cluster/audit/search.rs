@@ -6,8 +6,8 @@ use crate::support::{Api, TestCluster, now_ms};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Starts a node with the entries `a` and `b` on one day, and `c` to `e` on the next. Also returns the start of the
-/// first day.
+/// Starts a single-node cluster with five entries: `a` and `b` on one day, and `c` to `e` on the
+/// next. Returns the cluster and the time at which the first day begins.
 async fn start_with_entries() -> (TestCluster, u64) {
     let cluster = TestCluster::start_single().await;
     let day_ms = now_ms() / DAY_MS * DAY_MS - 3 * DAY_MS;
@@ -123,8 +123,8 @@ async fn count_endpoint_groups_entries_by_time_interval_and_by_field_value() {
         "VALUE COUNT login 3 order 1 other 1"
     );
 
-    // Group by values so large that the counts need two pages. The value of the letter `a` appears
-    // on both pages, so the CLI must add up its two counts.
+    // Log very long values, so that the response of `/count` needs two pages. The value `aaa…` is
+    // counted once on each page, and the CLI must add the two counts.
     for letter in "abcdefghijkla".chars() {
         let details = json!({"text": letter.to_string().repeat(200_000)});
         api.log(1, json!({"type": "long", "action": "a", "details": details}).to_string()).await;

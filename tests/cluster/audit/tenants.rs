@@ -45,8 +45,9 @@ async fn stable_response(api: &Api, method: &Method, path: &str, body: &Value) -
     (response.status, volatile.replace_all(&response.text(), "").into_owned())
 }
 
-/// Returns query strings and bodies that try to read or change the entries of the tenant `acme`, whose first entry has
-/// the id `secret` and the time `at_ms`.
+/// Returns requests to `path` that try to read or change the entries of the tenant `acme`. Each
+/// request is a query string and a body. `at_ms` is the timestamp of the targeted entry, whose id
+/// is `secret`.
 fn cross_tenant_requests(path: &str, at_ms: u64) -> Vec<(String, Value)> {
     let bodies = |bodies: &[Value]| bodies.iter().map(|it| (String::new(), it.clone())).collect();
     let queries = |texts: &[&str]| texts.iter().map(|it| (format!("?{it}"), json!({}))).collect();
@@ -65,8 +66,8 @@ fn cross_tenant_requests(path: &str, at_ms: u64) -> Vec<(String, Value)> {
     }
 }
 
-/// Each route must either reject the other tenant's token, or respond identically whether or not the tenant `acme` has
-/// entries.
+/// The tenant `rival` must learn nothing about the tenant `acme`. Each route must either reject
+/// `rival`'s token, or respond identically whether or not `acme` has entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_route_gives_a_tenant_access_to_entries_of_another_tenant() {
     let cluster = start().await;
@@ -149,8 +150,8 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let both = json!({"tenant": ["acme", "Acme"]}).to_string();
     acme.post(1, "/query", both).await.problem(403, "tenant_not_allowed");
 
-    // A tenant's tokens can fetch both an entry's receipt (its inclusion proof) and the trust
-    // policy that verifies the receipt.
+    // A tenant can download an entry's inclusion proof (`receipt`) and the cluster's public keys
+    // (`policy`), and then verify the entry.
     let [policy, receipt, csv] = ["policy", "receipt", "log.csv"].map(|it| cluster.dir().join(it));
     let create = "tokens create reader --scope=read --tenant=acme --binding=AUDIT_LOGGER";
     let token = cluster.command_ok(create).await;
@@ -160,8 +161,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let verify = ["verify", "--trust-policy", policy.to_str().unwrap(), receipt.to_str().unwrap()];
     assert_eq!(run(&verify).output().await.0, Some(0));
 
-    // In a cluster with an outside witness, verifying a receipt also requires the ledger. A
-    // tenant's token can download the ledger only if it has the `verify` scope.
+    // A tenant's token needs the `verify` scope to download the ledger.
     reader.get(1, "/ledger/tlog/bundle").await.problem(403, "tenant_not_allowed");
     let token = cluster.command_ok(&create.replace("reader", "auditor --scope=verify")).await;
     let (auditor, ledger) = (operator.with_token(Some(token.trim())), cluster.dir().join("ledger"));
@@ -219,8 +219,8 @@ async fn invalid_tenant_name_is_never_assigned_to_an_entry_or_a_token() {
         assert_eq!(api.post(1, "/admin/tokens", token.to_string()).await.status, 400, "{token}");
     }
 
-    // The server stored the invalid tenant names in sanitized form, which may look valid. Exporting
-    // and reimporting those entries must not assign them to a tenant.
+    // Entries that were logged with an invalid tenant name belong to no tenant. Exporting and
+    // reimporting them must not give them a tenant.
     let exported = api.get(1, "/export?format=ndjson").await.text();
     for (number, line) in exported.lines().enumerate() {
         let (members, at_ms) = (&line[line.find(r#""type""#).unwrap()..], now_ms() - DAY_MS);
@@ -247,8 +247,8 @@ async fn search_matches_nested_fields_substrings_and_the_authenticated_writer() 
     let claimed = json!({"type": "t", "action": "imported", "writtenBy": token_id});
     import(operator, "old", now_ms() - DAY_MS, claimed).await;
 
-    // Search twice to cover both storage formats: first the entry is in its own row, and then it is packed with other
-    // entries.
+    // Search before and after logging 300 more entries. The additional entries make the node pack
+    // this entry into a block, which is a different storage format.
     for _ in 0..2 {
         for filter in [
             json!({"writtenBy": token_id}),

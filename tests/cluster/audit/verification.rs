@@ -35,7 +35,8 @@ async fn assert_proven(api: &Api, paths: &[&str], expected: &str) {
     assert!(proven.as_ref().is_ok_and(|stdout| stdout.contains(expected)), "{paths:?}: {proven:?}");
 }
 
-/// Waits until the ledger contains an event with this action and tree size, and returns it.
+/// Waits until the ledger contains an event with this `action` and Merkle tree `size`. Returns the
+/// event.
 async fn wait_ledger_event(api: &Api, action: &str, size: u64) -> Value {
     wait_until(&format!("the ledger has {action} with {size} entries"), async || {
         let text = api.get(1, "/ledger").await.text();
@@ -57,7 +58,7 @@ async fn inclusion_proofs_and_exported_logs_verify_against_the_root_hashes_in_th
     let id = api.log_at(1, &format!("{log}/log"), ENTRY).await;
     let event = wait_ledger_event(api, "head", 1).await;
     let (receipt, bundle) = (format!("{log}/proof?id={id}"), format!("{log}/tlog/bundle"));
-    // Grow the log, so that the nodes sign a larger tree before the first entry's receipt is requested.
+    // Log a second entry. The first entry must remain provable after the log has grown.
     api.log_at(2, &format!("{log}/log"), r#"{"type":"t","action":"a","\ud800":[1e999],"id":7}"#)
         .await;
     assert_proven(api, &[&bundle], "/%6Cedger/").await;
@@ -95,8 +96,7 @@ async fn verify_accepts_an_exported_log_whose_oldest_entries_have_expired() {
     let (api, log) = (cluster.api(), "/do/AUDIT_LOGGER/name/tenant");
     let bundle = format!("{log}/tlog/bundle");
     api.log_at(1, &format!("{log}/log"), ENTRY).await;
-    // Keep logging, so that only the oldest entries expire. If a stall lets the whole log expire, the next entry
-    // recreates it and the polling continues.
+    // Keep logging, so that the log still has recent entries when its oldest entries expire.
     let logging = async {
         loop {
             sleep(Duration::from_millis(100)).await;

@@ -69,7 +69,7 @@ impl TestWitness {
         self.state.lock().unwrap().mode = mode;
     }
 
-    /// Waits until a node's metrics have counted a request to this witness that ended with
+    /// Waits until the metrics of node `id` show that a request to this witness ended with
     /// `outcome`.
     async fn wait_outcome(&self, api: &Api, id: u64, outcome: &str) {
         let labels = format!("{{outcome=\"{outcome}\",witness=\"{}\"}}", self.name);
@@ -141,7 +141,7 @@ async fn bundle_header(api: &Api, id: u64) -> Header {
     Header::parse(bundle.lines().next().unwrap().as_bytes()).expect(&bundle)
 }
 
-/// Creates a new log, which appends an event to the ledger.
+/// Creates a new audit log, so that the cluster appends an event to the ledger.
 async fn open_log(api: &Api, id: u64, name: &str) {
     api.log_at(id, &format!("/do/AUDIT_LOGGER/name/{name}/log"), ENTRY).await;
 }
@@ -197,7 +197,7 @@ async fn unresponsive_outside_witness_does_not_block_client_requests() {
     let policy = ledger_policy(&api, 1).await;
     wait_witnessed(&api, 1, &policy).await;
 
-    // The witness stops responding here, so a request that waited for it would fail.
+    // Make the witness stop responding. The node must keep serving requests without waiting for it.
     witness.set(Mode::Silent);
     open_log(&api, 1, "a").await;
     witness.wait_outcome(&api, 1, "unavailable").await;
@@ -226,8 +226,8 @@ async fn unresponsive_outside_witness_does_not_block_client_requests() {
     .await;
 }
 
-/// An auditor assumes that a cosigned checkpoint covers the entries logged before the cosignature's
-/// timestamp. The node must therefore bring the ledger up to date before it contacts the witness.
+/// Auditors take the witness's timestamp to mean that the checkpoint covers all earlier entries.
+/// After an outage, the node must therefore send the witness a fresh checkpoint.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoint_cosigned_after_a_witness_outage_covers_entries_logged_meanwhile() {
     let witness = TestWitness::start(1).await;

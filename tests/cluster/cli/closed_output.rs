@@ -8,7 +8,8 @@ use serde_json::json;
 
 use crate::support::{Ports, TestCluster, run_with_closed_output, wait_until};
 
-/// Runs each command with closed pipes for its output, and asserts its exit code. `DIR` stands for a temporary directory.
+/// Runs each command with its output pipes closed, and asserts the exit code. `DIR` in a command is
+/// replaced with the path of a temporary directory.
 async fn assert_exit_codes(url: &str, commands: &[(&str, i32)]) {
     let dir = tempfile::tempdir().expect("a directory");
     let entries = "{\"type\":\"batch\",\"action\":\"a\"}\nnonsense\n".repeat(1500);

@@ -75,8 +75,7 @@ pub async fn a_retry_at_another_node_counts_once(cluster: &TestCluster) {
     let key = rest.split_once(' ').expect("a key").0;
     let retry = [&check[..], &["--idempotency-key", key]].concat();
     let (code, _, stderr) = run_against_urls(&urls[1..], &retry).await;
-    // The first attempt appended `;ttl=…` to its idempotency key. The retry omits that suffix, but
-    // must still be recognized as the same request.
+    // The retry uses the printed idempotency key, so it must succeed without being counted again.
     assert_eq!(code, Some(0), "{stderr}");
     assert!(run_ok(cluster, &check).await.contains("\"remaining\":1,"), "counted once");
 }

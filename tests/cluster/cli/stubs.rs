@@ -83,7 +83,7 @@ pub async fn lossy(node: &str) -> Stub {
     .await
 }
 
-/// Responds to every request with these bytes and closes the connection.
+/// Starts a server that answers every request with `bytes` and then closes the connection.
 async fn fixed_response(bytes: &'static str) -> Stub {
     Stub::serve(move |mut client, _| async move {
         read_request(&mut client).await;
@@ -95,18 +95,19 @@ async fn fixed_response(bytes: &'static str) -> Stub {
     .await
 }
 
-/// Aborts an export midway, like a node that cannot finish it.
+/// Starts a server that closes the connection in the middle of a chunked export.
 pub async fn aborted_export() -> Stub {
     fixed_response("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n9\r\n\"broken\"\n\r\n")
         .await
 }
 
-/// Sends an export without a length, so a client cannot know whether it is complete.
+/// Starts a server that sends an export without `Content-Length` or chunked encoding, so the client
+/// cannot tell whether the export is complete.
 pub async fn export_without_length() -> Stub {
     fixed_response("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n\"broken\"\n").await
 }
 
-/// Sends a truncated export whose `Content-Length` matches the truncated body.
+/// Starts a server that sends a truncated export. The `Content-Length` matches the truncated body.
 pub async fn truncated_export() -> Stub {
     fixed_response("HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n\"broken\"\n{").await
 }

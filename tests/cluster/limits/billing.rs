@@ -35,7 +35,7 @@ fn grant(id: &str, amount: u64) -> Value {
     json!({"id": id, "limit": "tokens", "amount": amount})
 }
 
-/// Creates a token with one scope, and returns a client that uses it.
+/// Creates an API token with one scope, and returns a client that authenticates with the token.
 pub(super) async fn with_token(api: &Api, name: &str, scope: &str, prefixes: &[&str]) -> Api {
     let new = json!({"name": name, "scopes": [scope], "namePrefixes": prefixes});
     api.with_token(api.post(1, "/admin/tokens", new.to_string()).await.json()["token"].as_str())
@@ -142,9 +142,8 @@ async fn late_usage_is_billed_to_the_billing_period_in_which_it_occurred() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     api.put(1, "/admin/policies/api", &policy(100, now_ms)).await;
-    // End the previous billing period yesterday at 02:00 UTC, which is still the day before in
-    // Honolulu. The reported dates therefore reveal whether the server uses UTC or the customer's
-    // time zone.
+    // Start the billing period yesterday at 02:00 UTC, when it is still the day before in Honolulu.
+    // Usage must be reported under Honolulu's dates.
     let anchor_ms = (now_ms / DAY_MS - 1) * DAY_MS + DAY_MS / 12;
     let terms = json!({"billingPeriod": {"anchorTime": anchor_ms, "timeZone": "Pacific/Honolulu"}});
     assert_eq!(post(api, "/terms", terms).await.status, 200);
@@ -170,8 +169,9 @@ async fn late_usage_is_billed_to_the_billing_period_in_which_it_occurred() {
     assert_eq!(closed["days"], json!({date(1): 150, date(2): 70}));
     assert_eq!(periods(api, 1, "status=open").await[0]["total"], 5);
 
-    // Removing the limit override must not affect the customer's custom billing period. Removing
-    // that billing period resets the customer's used tokens to zero, so it requires confirmation.
+    // Removing the limit override must leave the custom billing period in place. Removing the
+    // billing period itself requires confirmation, because that resets the customer's usage to
+    // zero.
     assert_eq!(post(api, "/terms", json!({"removeOverrides": ["hour"]})).await.status, 200);
     let mut removal = json!({"remove": ["billingPeriod"]});
     post(api, "/terms", removal.clone()).await.problem(409, "confirmation_required");
@@ -278,8 +278,8 @@ async fn restoring_a_backup_marks_the_usage_of_open_billing_periods_as_incomplet
     new.start_node(1).await;
 
     for (api, total, is_incomplete) in [(old.api(), 100, false), (new.api(), 60, true)] {
-        // Move the start of the customer's billing cycle (`anchorTime`), which closes the open
-        // billing period.
+        // Close the current billing period by giving the customer a new billing date
+        // (`anchorTime`).
         let terms = json!({"billingPeriod": {"anchorTime": now_ms - 1000}, "confirm": true});
         assert_eq!(post(api, "/terms", terms).await.status, 200);
         let closed = periods(api, 1, "status=closed").await;

@@ -50,7 +50,8 @@ async fn a_response_is_replayed_on_every_node(api: &Api) {
         let first = api.post_with_key(1, path, "\"again\"", body.clone()).await;
         assert_eq!(first.status, 200, "{path}: {}", first.text());
         for node in api.ids() {
-            // An idempotency key matches with or without surrounding quotes, so this request counts as a retry.
+            // The first request quoted the key, and this retry does not. Both forms are the same
+            // key.
             let retry = api.post_with_key(node, path, "again", body.clone()).await;
             assert_replayed(&first, &retry);
         }
@@ -131,8 +132,8 @@ async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
         };
         assert_eq!(result, expected, "{index}");
     }
-    // A batched check and a single check for the same identifier must use the same counter, whether
-    // or not they have a `type`.
+    // Single checks must share their counters with batched checks. Test this first without a
+    // `type`, and then with one.
     api.check(1, "ordered", 201, HOUR_MS).await.assert_allowed(201, 0);
     let typed = json!({"checks": [{"identifier": "i", "type": "wix",
         "config": {"requests": 2, "windowMs": HOUR_MS}}]});

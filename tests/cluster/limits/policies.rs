@@ -80,8 +80,8 @@ async fn batch_and_reserve_responses_list_the_applied_policies() {
     assert_eq!(listed(reserved), [0, 3, 4].map(|index| expected[index].clone()));
 }
 
-/// Clients cache the policies listed in these responses, and enforce them locally during an outage.
-/// If a lagging follower omitted a new policy, the client would have no limit to enforce.
+/// Clients cache the policies in these responses, to enforce limits locally during an outage. The
+/// policies must therefore be up to date even if the follower lags behind.
 #[tokio::test]
 async fn batch_and_reserve_responses_from_a_follower_include_a_newly_stored_policy() {
     let cluster = TestCluster::start().await;
@@ -259,8 +259,8 @@ async fn a_new_cluster_begins_with_the_policies_of_its_configuration() {
     for id in cluster.ids() {
         cluster.restart(id);
     }
-    // A ready node may not have stored the configured policies yet, but it delays requests until it
-    // has. The checks below therefore need no retries.
+    // The checks below need no retries, because a node delays requests until the policies from its
+    // configuration file are stored.
     cluster.wait_ready().await;
     for id in cluster.api().ids() {
         cluster

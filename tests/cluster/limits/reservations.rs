@@ -7,7 +7,7 @@ use crate::support::{Api, Response, Setup, TestCluster, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// The body of a check or a reservation with this cost.
+/// Returns the request body for a check or a reservation that costs `cost`.
 fn body_with_cost(identifier: &str, cost: u64) -> Value {
     json!({"identifier": identifier, "cost": cost, "config": {"requests": 10, "windowMs": HOUR_MS}})
 }
@@ -220,8 +220,8 @@ async fn a_denial_states_a_retry_time_only_if_waiting_can_help(api: &Api) {
     let spent = api.post(1, "/check", paid(1).to_string()).await;
     assert!(spent.json()["retryAfter"].as_u64() > Some(3000), "{}", spent.text());
 
-    // For a single check with an inline `config`, the retry time is always the end of the window, to match the Durable
-    // Objects Guide.
+    // For compatibility with the Durable Objects Guide, `/check` with a `config` always tells a
+    // denied client to wait until the window ends.
     assert_eq!(api.post(1, "/check", closed.to_string()).await.assert_denied(0).1, 3600);
     reserve(api, 1, &body_with_cost("held", 10)).await;
     assert!(
@@ -309,8 +309,8 @@ async fn reservation_batches_are_restricted_to_the_name_prefixes_of_the_api_toke
     let release = |index: usize| json!({"reservation": batch_results[index]["reservation"], "action": "release"});
     let commit = |index: usize| json!({"reservation": batch_results[index]["reservation"], "action": "commit"});
 
-    // Settle on a follower, which may not have applied the reservations yet. The first item is
-    // invalid, to check that skipping it does not shift the permission checks of the later items.
+    // Another token with the same name prefix may release the owner's reservation. The invalid item
+    // `{}` must not affect the rest of the batch.
     let settled = settle_all(&same_tenant, follower, &json!([{}, release(2)])).await;
     assert_eq!(summarize(&settled), ["400 invalid_field", "200 released"]);
     let other = reserve(&other_tenant, leader, &typed("b", 1)).await;
@@ -322,8 +322,8 @@ async fn reservation_batches_are_restricted_to_the_name_prefixes_of_the_api_toke
         let probed = settle_all(&other_tenant, node, &probes).await;
         assert_eq!(summarize(&probed[..2]), ["404 unknown_reservation", "400 invalid_field"]);
         assert_eq!(probed[3]["state"], "committed");
-        // A reservation outside the token's name prefixes must look like an unknown reservation, so that its existence
-        // is not revealed.
+        // Items 2 and 4 are another tenant's reservations. They must get the same response as the
+        // unknown id, so that the caller cannot tell that they exist.
         assert_eq!([&probed[2], &probed[4]], [&probed[0]; 2]);
     }
 

@@ -7,7 +7,8 @@ use tallykeep_primitives::bounds::REQUESTS_MAX;
 
 use crate::support::{Api, Process, Setup, TestCluster, run, wait_until};
 
-/// Starts `tail --would-deny` for `max` requests, and waits until it has connected to the node.
+/// Starts `tallykeep tail --would-deny` and waits until it has connected to the node. The command
+/// exits after printing `max` requests.
 async fn follow_would_deny(api: &Api, max: &str) -> Process {
     let tail = run(&["tail", "--would-deny", "--max", max, "--endpoint", api.url(1)]);
     wait_until("the command connects to the node", async || {
@@ -88,7 +89,7 @@ async fn top_and_tail_commands_show_identifiers_that_exceed_a_soft_limit() {
     assert_eq!(api.metric(1, "tallykeep_checks_total{outcome=\"would_deny\"}").await, Some(4.0));
 }
 
-/// Encodes a short, length-delimited protobuf field, which contains a string or a nested message.
+/// Encodes a string or a nested message as a protobuf field. `content` must be under 128 bytes.
 fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     let content = content.as_ref();
     [&[(number << 3) | 2, u8::try_from(content.len()).unwrap()][..], content].concat()
@@ -108,13 +109,12 @@ async fn envoy_responses_omit_soft_limits() {
         let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
         cluster.api().post(1, path, frame).await.body
     };
-    // The hard limit of 0 denies this request permanently, which Envoy sees as a reset time of
-    // 3,600 s. `tail --would-deny` must omit the request, because it lists only requests that were
-    // admitted.
+    // The hard limit of 0 denies this request. The response must end with a reset time of one hour
+    // (0x90 0x1c is 3,600 as a varint).
     let denied = should_rate_limit("closed").await;
     assert!(denied.ends_with(&field(4, [0x08, 0x90, 0x1c])), "{denied:?}");
-    // Build the expected protobuf bytes. Each Envoy status starts with the code OK, the limit if there is one, and the
-    // remaining requests.
+    // Build the protobuf bytes that each status must start with: the code OK (field 1), the hard
+    // limit if there is one (field 2), and the number of remaining requests (field 3).
     let limit = field(2, [vec![0x08, 5, 0x10, 3], field(3, "hard")].concat());
     let with_limit = [vec![0x08, 1], limit, vec![0x18, 4]].concat();
     let without_limit = vec![0x08, 1, 0x18, 0xff, 0xff, 0xff, 0xff, 0x0f];

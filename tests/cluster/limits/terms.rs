@@ -1,5 +1,5 @@
-//! Tests the API and the commands for plans and customer terms (per-customer settings, such as a plan or a limit
-//! override).
+//! Tests managing plans and customer terms through the API and the CLI. Terms are the settings of
+//! one customer, such as its plan or a limit override.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -22,8 +22,7 @@ async fn changes_to_plans_and_per_customer_settings_take_effect_on_every_node_im
     api.put(2, &format!("{POLICY}/plans/a%2Fb"), &plan(9)).await;
     post(api, "/terms", json!({"plan": "a/b"})).await;
     for node in api.ids() {
-        // Get a denial, and then raise the plan's limit through a different node. The node that
-        // denied the check must now allow it.
+        // Raising the plan's limit on one node must take effect immediately on another node.
         api.put(node, &format!("{POLICY}/plans/a%2Fb"), &plan(node)).await;
         let other = node % 3 + 1;
         check(other).await.assert_denied_by_policy(node);

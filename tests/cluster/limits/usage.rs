@@ -11,7 +11,7 @@ use crate::support::{Api, Response, Setup, TestCluster, run, wait_until};
 
 const USAGE_BINDING: &str = "binding=tallykeep.usage";
 
-/// Stores the policy `api`.
+/// Stores a policy named `api` whose only limit is `limit`.
 async fn put_policy(api: &Api, limit: Value) {
     api.put(1, "/admin/policies/api", &json!({"limits": [limit]})).await;
 }
@@ -49,7 +49,8 @@ async fn wait_until_periods_close(api: &Api, node: u64) -> Vec<Value> {
     periods(api, node, "").await
 }
 
-/// Retries a request with its idempotency key, on one node after another, until the status is below 500.
+/// Sends a request to each node in turn until one responds with a status below 500. Every attempt
+/// uses the idempotency key `key`.
 async fn retry_until_decided(api: &Api, path: &str, key: &str, body: Value) -> Response {
     let mut nodes = api.ids().cycle();
     wait_until(path, async || {
@@ -175,9 +176,8 @@ async fn usage_can_be_filtered_by_identifier_and_by_percent_used() {
     }
 }
 
-/// A node answers checks against an exhausted limit from its local state, without a Raft write. It
-/// must not take that shortcut for a soft limit, because the excess requests are admitted and must
-/// be billed.
+/// A soft limit admits requests even after it is used up. Those requests must still be counted for
+/// billing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn usage_beyond_an_exhausted_soft_limit_is_metered() {
     let cluster = TestCluster::start_single().await;

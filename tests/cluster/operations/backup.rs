@@ -1,4 +1,4 @@
-//! Backups of a running cluster, and new clusters that start from them.
+//! Tests backing up a running cluster, and restoring the backup into a new cluster.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -18,8 +18,8 @@ const WORKERS: usize = 8;
 /// The number of requests that must be acknowledged between two steps of a test.
 const REQUESTS_PER_STEP: u64 = 200;
 const HOUR_MS: u64 = 3_600_000;
-/// The number of large entries that makes a backup exceed the socket buffers. A download that is
-/// not read then stays in progress.
+/// With this many large entries, a backup does not fit in the socket buffers. A client can then
+/// keep its download in progress by not reading it.
 const LARGE_ENTRIES: usize = 64;
 const LARGE_BYTES: usize = 250_000;
 
@@ -32,8 +32,9 @@ pub async fn backup(cluster: &TestCluster, node: u64, file: &Path) -> Value {
     serde_json::from_str(&stdout).expect("a summary")
 }
 
-/// Runs `tallykeep restore` for a node, with `--successor` unless `options` contains `--drill`. Returns the exit code,
-/// standard output and standard error.
+/// Runs `tallykeep restore` for a node, and returns the exit code, stdout and stderr. The default
+/// mode is `--successor` (replace the original cluster). Pass `--drill` in `options` for a
+/// rehearsal.
 pub async fn restore(
     cluster: &mut TestCluster,
     node: u64,
@@ -47,7 +48,7 @@ pub async fn restore(
     run(&arguments).output().await
 }
 
-/// Restores several nodes, which must succeed. Returns the last one's standard output.
+/// Restores `file` on each node and asserts success. Returns the stdout of the last restore.
 pub async fn restore_nodes(cluster: &mut TestCluster, nodes: &[u64], file: &Path) -> String {
     let mut last = String::new();
     for node in nodes {
@@ -58,7 +59,7 @@ pub async fn restore_nodes(cluster: &mut TestCluster, nodes: &[u64], file: &Path
     last
 }
 
-/// Runs [`restore`], which must fail with the error `reason`.
+/// Asserts that [`restore`] fails with `reason` and leaves the data directory unchanged.
 pub async fn assert_restore_rejected(
     cluster: &mut TestCluster,
     node: u64,
@@ -80,8 +81,8 @@ fn list_paths(directory: &Path) -> Option<Vec<PathBuf>> {
     Some(paths)
 }
 
-/// Waits until a node has deleted the temporary RocksDB checkpoints that it creates in `incoming`
-/// for backups.
+/// Waits until the node's `incoming` directory is empty. Each backup creates a temporary RocksDB
+/// checkpoint there.
 async fn wait_until_checkpoints_removed(cluster: &TestCluster, node: u64) {
     let incoming = cluster.data(node).join("incoming");
     wait_until(&format!("node {node} has removed its checkpoints"), async || {
@@ -112,8 +113,8 @@ async fn restored_cluster_has_the_state_of_the_original() {
         let summary = backup(&old, node, &file).await;
         assert_eq!(summary["node"], node, "{summary}");
         assert_eq!(summary["cluster"], crate::support::CLUSTER, "{summary}");
-        // The backup request is written to the admin audit log before the backup is taken, so the backup contains that
-        // entry.
+        // The backup has a higher applied index than the earlier report, because the node records
+        // the request in the admin audit log before it takes the backup.
         let before = report["stateHash"]["applied"].as_u64();
         assert!(summary["applied"].as_u64() > before, "{summary}");
         state_hash = summary["stateHash"].clone();
@@ -181,8 +182,7 @@ async fn backup_under_load_contains_all_previously_acknowledged_writes() {
     record.verify(old.api(), follower, false).await;
     old.kill_all();
 
-    // Verify the later backup first. `as_of` discards the acknowledgements after the given time, so
-    // it can only move backwards.
+    // Go from the newest backup to the oldest, because `record.as_of` can only rewind the record.
     for (started_at, file) in backups.into_iter().rev() {
         record.as_of(started_at);
         let mut new = TestCluster::prepare(Setup::with("snapshot_log_bytes = 65536"));
@@ -249,15 +249,15 @@ async fn rejected_restore_reports_the_reason_and_leaves_the_data_directory_uncha
     assert_restore_rejected(&mut new, 1, &good, "is not empty").await;
     new.wipe(1);
 
-    // A restore must not create files that the node's user cannot read. This case runs only as root, who may call
-    // `chown`.
+    // `restore` rejects a data directory that another user owns, because that user could not read
+    // the restored files. `chown` needs root, so this case runs only as root.
     fs::create_dir_all(new.data(1)).expect("a directory");
     if chown(new.data(1), Some(12_345), None).is_ok() {
         assert_restore_rejected(&mut new, 1, &good, "is owned by user 12345").await;
     }
     new.wipe(1);
 
-    // A node does not start with the data of an interrupted restore, but it can be restored again.
+    // After an interrupted restore, the node refuses to start. Repeating the restore fixes that.
     restore_nodes(&mut new, &[1], &good).await;
     fs::write(new.data(1).join("RESTORING"), "").expect("a marker");
     new.assert_start_fails(1, "restore the backup again").await;
@@ -297,8 +297,8 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
     new.wait_logged(1, "another node was restored from a backup, but this one was not").await;
     new.wait_logged(2, "was restored from a different backup").await;
     new.wait_logged(3, "was restored from a different backup").await;
-    // A node restored with `--drill` does not form a cluster with a node restored with `--successor`, even from the
-    // same backup.
+    // A node restored for a rehearsal (`--drill`) must not form a cluster with a node restored for
+    // production, even if both use the same backup.
     new.kill(1);
     new.wipe(1);
     new.kill(3);
@@ -323,8 +323,8 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
     assert_eq!(restore(&mut new, 1, &two, &["--drill"]).await.0, Some(0));
     new.assert_start_fails(1, "A drill must list only its own nodes").await;
 
-    // Restoring node 1 a second time discards its Raft votes and log entries since the first
-    // restore. It must therefore catch up with the leader before it may vote.
+    // Restore node 1 from the same backup as its running peers. It loses its recent Raft votes and
+    // log entries, so it must catch up before it may vote again.
     new.wipe(1);
     restore_nodes(&mut new, &[1], &two).await;
     new.start_node(1).await;
@@ -336,8 +336,8 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aborted_backup_download_leaves_no_rocksdb_checkpoint_on_disk() {
     let files = TempDir::new().expect("a directory");
-    // Use the production Raft log size to avoid a snapshot, which would use the same `incoming` directory as the
-    // backup.
+    // Use the production snapshot threshold, so that no Raft snapshot is taken. A snapshot would
+    // add files to the `incoming` directory, which this test inspects.
     let setup = Setup { nodes: 1, ..Setup::with_production_log_size() };
     let cluster = TestCluster::start_as(setup).await;
     let api = cluster.api();

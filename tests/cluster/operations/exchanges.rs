@@ -13,7 +13,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const VOLATILE: [&str; 6] =
     ["retryAfter", "retryAfterMs", "resetTime", "requestId", "cursor", "incomplete"];
 
-/// A request that changes nothing when it is repeated, and its response.
+/// An idempotent request and its recorded response.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Exchange {
     /// The method and the path, such as `GET /ledger`.
@@ -86,8 +86,8 @@ fn includes(actual: &Value, recorded: &Value) -> bool {
 /// Stores sample data under `name`: a token, limiter counts, credits and audit entries. Returns
 /// requests that read this data, together with their current responses.
 pub async fn store_samples(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
-    // The samples should include writes that are still in the Raft log. `store_entries` redacts an
-    // entry, which truncates that log, so it must run first.
+    // The sample data should include Raft log entries. `store_entries` causes the Raft log to be
+    // truncated, so call it before the other writes.
     let mut requests = store_entries(api, node, name).await;
     requests.extend(store_counts(api, node, name).await);
     let token = json!({"name": name, "scopes": ["check"]});
@@ -152,8 +152,8 @@ async fn store_entries(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
         let user = format!("user-{}", n % 200);
         json!({"type": name, "action": "a", "userId": user, "tenant": "t", "details": {"n": n}})
     };
-    // Log enough entries for the node to pack some into a storage block, so that the samples cover the packed format
-    // too.
+    // The node packs every 256 entries into a storage block. Log more than that, so that the
+    // samples include such a block.
     let entries: Vec<_> = (0..300).map(entry).collect();
     send(&format!("POST {log}/log/batch"), json!({"entries": entries})).await;
     let id = send(&format!("POST {log}/log"), entry(300)).await["id"].take();

@@ -19,12 +19,12 @@ const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats"
 /// The contents of `responses.json`.
 #[derive(Serialize, Deserialize)]
 struct Responses {
-    /// The time after the last sample was written, in ms since the Unix epoch.
+    /// When the recording finished, in ms since the Unix epoch.
     at_ms: u64,
     exchanges: Vec<Exchange>,
 }
 
-/// Returns the directories of the releases that have the sample `file`.
+/// Returns every release directory that contains `file`.
 pub(super) fn find_releases(file: &str) -> Vec<PathBuf> {
     let dirs = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path());
     let dirs: Vec<_> = dirs.filter(|dir| dir.join(file).exists()).collect();
@@ -44,8 +44,8 @@ fn new_sample_path(release: &Path, file: &str) -> PathBuf {
     path
 }
 
-/// Archives `dir/NAME` as `NAME.tar.gz` in the directory `release`. Omits RocksDB's `LOG` files,
-/// because they contain details of this machine.
+/// Packs `{dir}/{name}` into `{release}/{name}.tar.gz`. Omits RocksDB's `LOG` files, because they
+/// contain details of this machine.
 pub(super) fn pack(release: &Path, dir: &Path, name: &str) {
     let mut tar = Command::new("tar");
     tar.current_dir(dir).args(["--sparse", "--owner=0", "--group=0", "--exclude=LOG*", "-czf"]);
@@ -70,7 +70,7 @@ fn read_tree(path: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     descendants.chain([(path.to_owned(), (modified, bytes))]).collect()
 }
 
-/// Runs a command that must fail, explain how to migrate, and change nothing in `dir`.
+/// Asserts that the command fails, prints migration advice, and changes nothing in `dir`.
 async fn assert_rejected(dir: &Path, arguments: &[&str]) {
     let before = read_tree(dir);
     let (code, _, stderr) = run(arguments).output().await;
@@ -92,8 +92,8 @@ async fn data_directory_in_an_unsupported_old_format_is_rejected_and_left_unchan
         let url = cluster.api().url(1);
         assert_rejected(&data, &["salvage", data.to_str().unwrap(), "out", "--endpoint", url])
             .await;
-        // Even with a `CORRUPT` marker, a directory in the old format must be left untouched instead of being
-        // quarantined.
+        // A `CORRUPT` marker file normally makes the node quarantine its data. Data in the old
+        // format must still be left untouched.
         fs::write(data.join("CORRUPT"), "").unwrap();
         assert_rejected(&data, &serve).await;
     }
@@ -184,7 +184,8 @@ async fn data_and_backups_of_each_release_yield_the_responses_recorded_at_that_r
         unpack(&release.join("data1.tar.gz"), cluster.dir());
         assert_same_responses(&mut cluster, &release).await;
 
-        // The current ledger must be consistent with the copy that an auditor saved from the release.
+        // The node's current ledger must be consistent with the ledger that the old release
+        // exported.
         let bundle = cluster.dir().join("ledger.bundle");
         fs::write(&bundle, cluster.api().get(1, "/ledger/tlog/bundle").await.body).unwrap();
         verify(&release, &[release.join("ledger.bundle"), bundle]).await.unwrap();

@@ -12,7 +12,7 @@ const WORKERS: usize = 12;
 /// The number of requests that must be acknowledged between two steps of a test.
 const REQUESTS_PER_STEP: u64 = 200;
 
-/// The nodes form exactly one cluster, regardless of their start order and delays, and only once all three are running.
+/// The nodes wait until all three are running, and then form a single cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_start_in_any_order_form_one_cluster() {
     let mut cluster = TestCluster::prepare(Setup::default());
@@ -228,7 +228,8 @@ async fn failed_startup_reports_the_cause_and_exits_with_code_1() {
     assert_eq!(api.get(1, "/readyz").await.status, 200);
 }
 
-/// A node with another cluster's name, at a member's address, is rejected and does not disturb the members.
+/// Restarts a follower with a different cluster name. The other nodes must reject it and keep
+/// serving requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_cluster_is_rejected() {
     let mut cluster = TestCluster::start().await;

@@ -1,4 +1,5 @@
-//! Tests adding and removing nodes under load, and the rejection of membership changes that would stop the cluster.
+//! Tests adding and removing nodes under load. A change that would make the cluster unavailable
+//! must be rejected.
 
 use serde_json::{Value, json};
 
@@ -31,21 +32,21 @@ async fn run_members(
     run(&all).output().await
 }
 
-/// Runs [`run_members`], which must succeed. Returns the rows of the table, one for each node.
+/// Asserts that `tallykeep members` succeeds. Returns the printed table without its header.
 async fn run_members_ok(cluster: &TestCluster, nodes: &[u64], arguments: &[&str]) -> Vec<String> {
     let (code, stdout, stderr) = run_members(cluster, nodes, arguments).await;
     assert_eq!(code, Some(0), "{arguments:?}: {stdout}{stderr}");
     stdout.lines().skip(1).map(str::to_owned).collect()
 }
 
-/// Runs [`run_members`], which must be rejected with the code `reason`.
+/// Asserts that `tallykeep members` fails with an error that contains `reason`.
 async fn assert_rejected(cluster: &TestCluster, nodes: &[u64], arguments: &[&str], reason: &str) {
     let (code, stdout, stderr) = run_members(cluster, nodes, arguments).await;
     assert_eq!((code, stdout.as_str()), (Some(4), ""), "{arguments:?}: {stderr}");
     assert!(stderr.contains(reason), "{arguments:?}: {stderr}");
 }
 
-/// Parses a membership table into pairs of a node id and whether that node is a voter.
+/// Parses each row of a membership table into `(node id, is voter)`.
 fn parse_voters(table: &[String]) -> Vec<(u64, bool)> {
     let row = |line: &String| {
         let cells: Vec<&str> = line.split_whitespace().collect();
@@ -54,7 +55,7 @@ fn parse_voters(table: &[String]) -> Vec<(u64, bool)> {
     table.iter().map(row).collect()
 }
 
-/// Starts a new node and adds it.
+/// Starts node `id` and adds it to the cluster. Returns the rows of the new membership table.
 async fn add(cluster: &mut TestCluster, endpoints: &[u64], id: u64) -> Vec<String> {
     cluster.restart(id);
     let new = cluster.new_node(id);
@@ -132,7 +133,8 @@ async fn failed_node_can_be_replaced_under_load() {
     assert_eq!(parse_voters(&table), [(1, true), (2, true), (4, true)]);
     cluster.wait_ready_one(4).await;
     load.progress(REQUESTS_PER_STEP).await;
-    // Make node 4 the leader, so that a wiped node has to find a leader that its configuration does not list.
+    // Make node 4 the leader and wipe node 2. Node 2 must find the leader, although its
+    // configuration file does not list node 4.
     run_members_ok(&cluster, &[1], &["transfer-leader", "4"]).await;
     cluster.kill(2);
     cluster.wipe(2);
@@ -140,11 +142,11 @@ async fn failed_node_can_be_replaced_under_load() {
     cluster.wait_ready_one(2).await;
     assert_eq!(cluster.leader().await, 4);
     load.progress(REQUESTS_PER_STEP).await;
-    // With another original node down, progress requires the new node's vote.
+    // With node 1 down, the cluster needs node 4 for a quorum.
     cluster.kill(1);
     load.progress(REQUESTS_PER_STEP).await;
-    // The new node's configuration lists the original three nodes. After a restart, it must use the membership in its
-    // log.
+    // After a restart, node 4 must take the membership from its Raft log. Its configuration file
+    // still lists the original three members.
     cluster.kill(4);
     cluster.restart(4);
     cluster.wait_ready_one(4).await;
@@ -196,13 +198,15 @@ async fn invalid_membership_changes_are_rejected_without_effect() {
     let reason =
         api.post(1, "/admin/members", add.to_string()).await.problem(409, "node_unreachable");
     assert!(reason.contains("cannot reach peer"), "{reason}");
-    // Removing a node that is not there, or transferring the leadership to the leader, succeeds without a change.
+    // Two requests succeed as no-ops: removing an unknown node, and transferring the leadership to
+    // the current leader.
     run_members_ok(&cluster, &all, &["remove", "9"]).await;
     let leader = cluster.leader().await.to_string();
     let after = run_members_ok(&cluster, &all, &["transfer-leader", &leader]).await;
     assert_eq!(parse_voters(&after), parse_voters(&before));
 
-    // While one node is down, another one cannot be removed.
+    // While one node is down, removing a running node is rejected, because the cluster would lose
+    // its quorum.
     let down = cluster.follower().await;
     let other = cluster.ids().into_iter().find(|id| *id != down && id.to_string() != leader);
     let other = other.expect("three nodes").to_string();
@@ -237,7 +241,7 @@ async fn recover_rebuilds_a_cluster_from_the_only_surviving_node() {
     let stdout = run(&show).succeeds().await;
     assert!(stdout.starts_with("node 3 has the log up to index "), "{stdout}");
     assert!(stdout.contains("Nothing was changed"), "{stdout}");
-    // A node without data cannot recover.
+    // `recover` fails on a node that has no data.
     let other = cluster.config(2).to_string_lossy().into_owned();
     let (code, _, stderr) = run(&["recover", "--config", &other]).output().await;
     assert_eq!(code, Some(1), "{stderr}");
@@ -301,8 +305,8 @@ async fn founding_node_rejoins_with_an_empty_or_outdated_disk() {
         cluster.wait_ready_one(1).await;
         cluster.assert_equal_state().await;
         let report = cluster.report(1).await.expect("a report");
-        // Node 1 must not have made itself the leader in a new Raft term. A new term with another
-        // leader is fine, because a slow machine can cause an election.
+        // Node 1 must not have elected itself. Tolerate an election that another node won, because
+        // a slow machine can trigger elections.
         assert!(report["term"] == term || report["leader"] != 1, "node 1 elected itself: {report}");
     }
 
@@ -321,8 +325,7 @@ async fn founding_node_rejoins_with_an_empty_or_outdated_disk() {
     cluster.assert_equal_state().await;
 }
 
-/// The removed node still believes that it is a member, so `members list` must prefer the
-/// membership that the other nodes report.
+/// Also checks that `members list` ignores the removed node's outdated view of the membership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_removed_while_it_was_down_cannot_rejoin_the_cluster() {
     let mut cluster = TestCluster::start().await;

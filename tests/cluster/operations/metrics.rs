@@ -19,7 +19,7 @@ async fn samples(api: &Api, id: u64) -> BTreeMap<String, f64> {
     samples.collect()
 }
 
-/// The sum of the samples with this name and all these labels.
+/// Sums the samples of the metric `name` that have every label in `labels`.
 fn sum(samples: &BTreeMap<String, f64>, name: &str, labels: &[&str]) -> f64 {
     let is_match = |sample: &str| {
         let rest =

@@ -1,6 +1,6 @@
-//! Tests storage quotas, which limit the size of one object (a limiter or an audit log) and the
-//! number of objects in a binding. At the quota, new data is rejected and existing data stays
-//! usable.
+//! Tests storage quotas. They limit the size of each object (a limiter or an audit log) and the
+//! number of objects in each binding (a namespace such as `RATE_LIMITER`). Once a quota is reached,
+//! new data is rejected, but existing data stays usable.
 
 use serde_json::{Value, json};
 
@@ -9,8 +9,8 @@ use crate::support::{Api, Setup, TestCluster, check_body, run, wait_until};
 const HOUR_MS: u64 = 3_600_000;
 /// The smallest valid quota.
 const BYTES_MAX: u64 = 65_536;
-/// The fixed overhead per stored key. A key uses this many bytes of the quota, plus the size of its
-/// identifier or audit entry.
+/// Each stored identifier or audit entry counts against the quota with its own size plus this
+/// overhead.
 const KEY_BYTES: u64 = 64;
 const SHARED: &str = "/do/RATE_LIMITER/name/shared";
 
@@ -139,8 +139,8 @@ async fn audit_log_at_its_storage_quota_rejects_new_entries_but_stays_readable()
     assert_eq!(found["count"], accepted);
     let exported = api.get_json(1, &format!("{PATH}/export")).await;
     assert_eq!(exported["count"], accepted);
-    // A plain JSON array, as log shippers send it, gets one status for all entries. The status is
-    // 503 if only some entries fit, and 507 if none do.
+    // Log shippers send a batch as a plain JSON array, and get one status for the whole batch. The
+    // status is 503 if only some entries fit, and 507 if none do.
     let array = json!(vec![entry.clone(); 20]).to_string();
     let send = async || api.post(1, "/do/AUDIT_LOGGER/name/shipped/log/batch", array.clone()).await;
     let detail = send().await.problem(503, "unknown_outcome");
@@ -160,7 +160,8 @@ async fn admin_actions_are_recorded_even_when_the_audit_quota_is_reached() {
     let entry = r#"{"type":"t","action":"a"}"#;
     api.log_at(1, "/do/AUDIT_LOGGER/name/first/log", entry).await;
     api.post(1, "/do/AUDIT_LOGGER/name/second/log", entry).await.problem(507, "objects_full");
-    // 200 actions write 400 entries of about 300 bytes each, which exceeds the quota.
+    // Each policy update writes two admin audit entries of about 300 bytes, so 200 updates exceed
+    // the quota.
     for number in 0..200 {
         let policy = json!({"limits": {"requests": number, "windowMs": 1_000}});
         api.put(1, "/admin/policies/wix", &policy).await;
@@ -181,7 +182,8 @@ async fn import_stops_at_the_quota_and_resumes_after_it_is_raised() {
     let file = dir.path().join("day.ndjson");
     let yesterday_ms = crate::support::now_ms() - 24 * HOUR_MS;
     let entries = (0..60_u64).map(|number| {
-        // Alternate large entries with small ones, which would still fit after a large one is rejected.
+        // Alternate large and small entries, so that a small entry would still fit after a large
+        // entry is rejected.
         let padding = "x".repeat(if number % 2 == 0 { 4_000 } else { 10 });
         let at_ms = yesterday_ms + number;
         let entry = json!({"id": format!("{number:032x}"), "timestamp": at_ms, "type": "t",
@@ -218,7 +220,8 @@ async fn import_stops_at_the_quota_and_resumes_after_it_is_raised() {
     );
 }
 
-/// The command stops before it has sent the whole file, and must still report the cause.
+/// `tallykeep import` reaches the quota while it is still uploading the file. Its error message
+/// must name the quota as the cause.
 #[tokio::test]
 async fn import_of_a_large_file_reports_the_exceeded_quota() {
     let cluster = TestCluster::start_as(Setup::single(&small_quotas())).await;

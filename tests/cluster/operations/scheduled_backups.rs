@@ -96,8 +96,8 @@ async fn lost_cluster_is_restored_from_the_newest_intact_scheduled_backup() {
     let files = TempDir::new().unwrap();
     let directory = files.path().join("shared");
     let mut shared = setup(3, &directory, 0);
-    // Back up every two seconds. The nodes must agree on which of them writes each backup, which
-    // can take more than a second on a busy machine.
+    // Raise the backup interval to two seconds. On a busy machine, the nodes may need more than one
+    // second to decide who writes the next backup.
     shared.settings = shared.settings.replace("1s\"", "2s\"");
     let mut old = TestCluster::start_as(shared).await;
     let first = wait_for(&directory, "there is a backup", |all| !all.is_empty()).await.remove(0);
@@ -110,7 +110,7 @@ async fn lost_cluster_is_restored_from_the_newest_intact_scheduled_backup() {
     let recorded = old.api().query_at(1, system, &json!({"action": "backup.scheduled"})).await;
     assert!(recorded["entries"][0]["details"]["file"].is_string(), "{recorded}");
 
-    // The other nodes take over when the node that made the backups fails.
+    // Kill the node that wrote the newest backup. Another node must write the next one.
     let dead = kept[KEEP - 1].node;
     let alive = dead % 3 + 1;
     old.kill(dead);
@@ -192,8 +192,8 @@ async fn new_cluster_preserves_the_backups_of_a_lost_cluster() {
     let files = TempDir::new().unwrap();
     let directory = files.path();
     let mut cluster = TestCluster::start_as(setup(1, directory, 0)).await;
-    // Give the old cluster's backups a higher Raft index than the new cluster will reach, so that
-    // they sort last in `backups()`.
+    // `backups()` sorts by Raft index. Advance the index, so that this cluster's backups sort after
+    // those of the cluster that replaces it below.
     while applied(&cluster, 1).await < 500 {
         for _ in 0..100 {
             cluster.api().log(1, json!({"type": "t", "action": "a"}).to_string()).await;
@@ -246,7 +246,7 @@ async fn failing_scheduled_backups_never_delete_the_newest_intact_backup() {
     })
     .await;
 
-    // Backups share data files, so the next backup must rewrite a shared file that is corrupt.
+    // Corrupt a file that two backups share. The next backup must repair the file.
     let all = backups(&directory);
     let shared = &shared_files(&all[all.len() - 1]) & &shared_files(&all[all.len() - 2]);
     let is_current =
@@ -255,7 +255,8 @@ async fn failing_scheduled_backups_never_delete_the_newest_intact_backup() {
     fs::write(current, "corrupt").unwrap();
     wait_for(&directory, "the file is repaired", |_| is_current(&current)).await;
 
-    // Break the newest backup by removing one of its files, and raise the disk reserve so that no further backup fits.
+    // Break the newest backup by removing one of its files. Then raise `disk_reserve_bytes` (the
+    // space that must stay free), so that no further backup fits.
     cluster.kill(1);
     let before = backups(&directory);
     let is_finished = |backup: &&Backup| !backup.path.with_extension("tar.partial").exists();
@@ -279,8 +280,7 @@ async fn failing_scheduled_backups_never_delete_the_newest_intact_backup() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn backups_on_a_separate_disk_are_not_deleted_to_free_space() {
-    // Put the backups on a different file system than the node's data. The two candidates are on
-    // different file systems, so at least one of them qualifies.
+    // Choose a backup directory on a different file system from the node's data.
     let device = |dir: &Path| dir.metadata().unwrap().dev();
     let mut dirs = ["/dev/shm", env!("CARGO_TARGET_TMPDIR")].map(Path::new).into_iter();
     let other = dirs.find(|dir| device(dir) != device(&std::env::temp_dir())).unwrap();
@@ -290,7 +290,8 @@ async fn backups_on_a_separate_disk_are_not_deleted_to_free_space() {
     wait_for(directory, "all backups exist", |all| all.len() == KEEP).await;
 
     cluster.kill(1);
-    // This reserve may also exceed the free space of the data disk, which the node logs as an error.
+    // Allow this error in the node's log. The huge `disk_reserve_bytes` below applies to the data
+    // disk too, so the node may consider that disk full.
     cluster.expect("the disk is full");
     let reserve = tallykeep_storage::disk_space(directory).unwrap().size;
     cluster.reconfigure(1, "reserve_bytes = 0", &format!("reserve_bytes = {reserve}"));

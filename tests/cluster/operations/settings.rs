@@ -1,5 +1,6 @@
-//! Retention, archive and quotas are cluster-wide settings. No node's configuration file overrides them, even on the
-//! leader, and a change that deletes data requires confirmation.
+//! Tests the cluster-wide settings: retention, archive and quotas. They take precedence over every
+//! node's configuration file, including the leader's. A change that deletes data requires
+//! confirmation.
 
 use std::fs;
 use std::path::Path;
@@ -39,7 +40,8 @@ async fn wait_entries(api: &Api, count: u64) {
     .await;
 }
 
-/// Waits for the periodic cleanup of expired data (a tick), by watching for the removal of a short-lived limiter.
+/// Waits until the periodic cleanup (the tick) has run. Creates a short-lived limiter, and waits
+/// for the cleanup to delete it.
 async fn wait_tick(api: &Api) {
     api.check(1, "brief", 1, 100).await.assert_allowed(1, 0);
     wait_until("a tick", async || {
@@ -64,16 +66,16 @@ async fn restart_with_file(cluster: &mut TestCluster, id: u64, from: &str, to: &
     cluster.wait_ready_one(id).await;
 }
 
-/// Only node 2 configures a retention (7 years) at the first start, so the cluster adopts that
-/// value. Node 3 later becomes the leader with 1 day in its configuration file, and must not delete
-/// any entries.
+/// The cluster starts with a retention of 7 years. Node 3 later becomes the leader with a retention
+/// of 1 day in its configuration file. It must not delete any entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_applies_the_cluster_retention_instead_of_its_local_configuration() {
     let mut cluster = TestCluster::prepare(Setup::with("# retention"));
     cluster.reconfigure(2, "# retention", SEVEN_YEARS);
     cluster.start_all().await;
     let api = cluster.api().clone();
-    // No polling is needed, because a node responds only after the cluster has recorded its configured settings.
+    // No polling is needed. Node 2 responds only after the settings from its configuration file
+    // have been committed.
     assert_eq!(api.get(2, PATH).await.json()["retentionMs"], 220_903_200_000_u64);
     import(&api, 100, 20).await;
 
@@ -115,7 +117,8 @@ async fn shortening_the_retention_previews_deletions_and_requires_confirmation()
     );
     let revision = api.get(1, PATH).await.json()["revision"].clone();
 
-    // `confirm` without `If-Match` is rejected, because it could confirm a change that no operator has reviewed.
+    // Shortening the retention deletes entries, so `confirm: true` alone is not enough. The request
+    // must also name the current settings revision in an `If-Match` header.
     let shorter = json!({"retentionMs": 30 * DAY_MS, "confirm": true});
     let detail = api.post(2, PATH, shorter.to_string()).await.problem(409, "confirmation_required");
     let until = &crate::support::iso(now_ms() - 30 * DAY_MS)[..4];
@@ -191,8 +194,8 @@ async fn admin_operations_succeed_while_low_disk_space_blocks_client_writes() {
     api.put(1, "/admin/legal-holds/case", &json!({"reason": "a subpoena"})).await;
     let release = api.request(Method::DELETE, 1, "/admin/legal-holds/case");
     assert_eq!(Response::fetch(release).await.unwrap().json()["existed"], true);
-    // Committing a reservation is not blocked by low disk space: the 404 shows that the request reached the state
-    // machine.
+    // Low disk space must not block the commit of a reservation. This id is made up, so expect a
+    // 404 instead of a 507 (insufficient storage).
     let commit = format!("/reservations/{}/commit", uuid::Uuid::now_v7());
     api.post(1, &commit, "{}").await.problem(404, "unknown_reservation");
     cluster.command_ok("tokens create reader --scope=read").await;
@@ -203,8 +206,8 @@ async fn admin_operations_succeed_while_low_disk_space_blocks_client_writes() {
     assert!(code == Some(4) && stderr.contains("[insufficient_storage]"), "{code:?}: {stderr}");
 }
 
-/// The node's configuration file names a different archive directory than the cluster's settings.
-/// Even while the cluster's directory is missing, the node must not fall back to its own.
+/// The cluster's archive directory is `first`, but the node's configuration file is changed to
+/// `other`. The node must never archive to `other`, even while `first` is missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_uses_the_cluster_archive_instead_of_its_local_configuration() {
     let dir = tempfile::tempdir().unwrap();
@@ -212,7 +215,7 @@ async fn leader_uses_the_cluster_archive_instead_of_its_local_configuration() {
     let line = |directory: &Path| format!("archive.url = \"file://{}\"", directory.display());
     let mut cluster = TestCluster::start_as(Setup::single(&line(&first))).await;
     let api = cluster.api().clone();
-    // This request waits until the cluster has recorded the node's configured settings.
+    // Send a request to wait until the node has stored `first` in the cluster's settings.
     assert_eq!(api.get(1, PATH).await.status, 200);
     restart_with_file(&mut cluster, 1, &line(&first), &line(&other)).await;
     if first.exists() {

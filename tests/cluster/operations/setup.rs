@@ -1,5 +1,5 @@
-//! Tests `tallykeep init` and `join`, simulating each machine with a directory and two ports. `tests/e2e/install` tests
-//! them on real hosts and under load.
+//! Tests `tallykeep init` and `tallykeep join`. Each host is simulated with a directory and two
+//! ports. `tests/e2e/install` tests the same commands on real hosts and under load.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -24,7 +24,7 @@ use crate::support::{
     wait_until,
 };
 
-/// A simulated machine. Dropping it kills its node.
+/// A simulated host. Dropping it kills its node.
 struct Host {
     root: TempDir,
     ports: Ports,
@@ -35,7 +35,7 @@ impl Host {
         Self { root: tempfile::tempdir().unwrap(), ports: Ports::reserve(2) }
     }
 
-    /// Runs `init` on a new machine. Returns the machine and the two `join` commands that `init` printed.
+    /// Runs `init` on a new host. Returns the host and the two `join` commands that `init` printed.
     async fn first() -> (Self, Vec<String>) {
         let host = Self::new();
         let printed = host.start("init").succeeds().await;
@@ -55,8 +55,7 @@ impl Host {
         format!("127.0.0.1:{}", self.ports.numbers()[0])
     }
 
-    /// Starts a `tallykeep init` or `tallykeep join` command with this machine's ports and
-    /// directories.
+    /// Starts `tallykeep init` or `tallykeep join` with this host's ports and directories.
     fn start(&self, command: &str) -> Process {
         self.start_with("127.0.0.1", command, &[])
     }
@@ -72,7 +71,7 @@ impl Host {
         run_with(&line.split(' ').collect::<Vec<_>>(), &environment)
     }
 
-    /// Starts a command as the operator on this machine.
+    /// Starts a CLI command against this host's node, using the operator's token.
     fn run_as_operator(&self, command: &str) -> Process {
         let (root, http) = (self.root.path().display(), self.http());
         let line = format!(
@@ -87,7 +86,8 @@ impl Host {
         printed.trim().strip_prefix("tallykeep ").unwrap().to_owned()
     }
 
-    /// Returns a client with the operator's token. It addresses this node as node 1, whatever its real id is.
+    /// Returns a client with the operator's token. The client knows only this host, so always pass
+    /// 1 as the node id.
     fn api(&self) -> Api {
         let trust = Trust::from_file(&self.path("etc/ca.crt")).unwrap();
         let token = fs::read_to_string(self.path("etc/operator.token")).unwrap();
@@ -133,8 +133,8 @@ impl Host {
         if code == Some(0) { Ok(report) } else { Err(stderr) }
     }
 
-    /// Waits until the ledger verifies against `policy` and contains `count` endorsements for
-    /// `nodes`. In an endorsement, keys that are already trusted sign the new set of signing keys.
+    /// Waits until `tallykeep verify` accepts the ledger and reports `count` endorsements for
+    /// `nodes`. In an endorsement, keys that are already trusted sign the nodes' new keys.
     async fn wait_for_endorsements(&self, policy: &Path, nodes: &str, count: usize) {
         wait_until("the new keys are endorsed", async || {
             let report = self.verify_ledger(policy).await?;
@@ -265,7 +265,7 @@ async fn init_and_join_create_a_secure_cluster_that_survives_losing_its_first_no
     second.wait_for_voters(&[2, 3, 4]).await;
     wait_for_entry(&fourth).await;
 
-    // A replacement machine may reuse the address of the failed one.
+    // A replacement host may reuse the address of the failed one.
     fourth.kill().await;
     for directory in ["etc", "lib"] {
         fs::remove_dir_all(fourth.path(directory)).unwrap();
@@ -277,23 +277,24 @@ async fn init_and_join_create_a_secure_cluster_that_survives_losing_its_first_no
 
     second.wait_for_endorsements(&policy, "2, 3, 5", 1).await;
 
-    // The node that joined first must recover from a lost disk, although the only peer in its configuration is the
-    // removed node 1.
+    // Wipe the node that joined first. Its configuration lists only node 1 as a peer, and node 1
+    // has been removed. The wiped node must still rejoin the cluster.
     let oldest = [&second, &third].map(|host| (host.read_toml("etc/node.toml"), host));
     let (_, oldest) = oldest.iter().min_by_key(|(file, _)| file["id"].as_integer()).unwrap();
     oldest.kill().await;
     fs::remove_dir_all(oldest.path("lib/data")).unwrap();
     let _node = oldest.serve();
     wait_for_entry(oldest).await;
-    // The wiped node has a new signing key, so only one of the three original keys remains. The
-    // chain of endorsements must still let the ledger verify against the original trust policy.
+    // The wiped node has generated a new signing key. An auditor who has only the original keys
+    // (`policy`) must still be able to verify the ledger.
     oldest.wait_for_endorsements(&policy, "2, 3, 5", 2).await;
 }
 
 #[tokio::test]
 async fn init_behind_nat_listens_on_all_interfaces_and_points_local_commands_at_localhost() {
     let host = Host::new();
-    // Use an address that is reserved for documentation, so that the node cannot be reached through its public address.
+    // Simulate NAT with a public address that does not reach this host. 203.0.113.7 is reserved for
+    // documentation.
     let (code, printed, stderr) = host.start_with("203.0.113.7", "init", &[]).output().await;
     assert!(code == Some(0) && stderr.contains("not an address of this machine"), "{stderr}");
     let (ports, file) = (host.ports.numbers(), host.read_toml("etc/node.toml"));
@@ -337,7 +338,8 @@ fn commands_without_an_endpoint_read_it_from_the_local_node_configuration() {
     assert_eq!(resolve("status --endpoint http://b:1").unwrap().endpoints, ["http://b:1/"]);
 }
 
-/// The first node's configuration lists no other node, so it could mistake an empty disk for a first start.
+/// The first node has no peers in its configuration file. After losing its disk, the node must
+/// rejoin the existing cluster instead of creating a new one.
 #[tokio::test]
 async fn the_first_node_starts_no_new_cluster_after_it_has_lost_its_disk() {
     let [first, _second, _third] = &start_three_hosts().await;
@@ -403,7 +405,7 @@ async fn joining_requires_a_valid_token() {
     }
     first.wait_for_voters(&[1, 2]).await;
 
-    // The id of a removed node is never assigned again, to the same machine or to another.
+    // The id of a removed node is never reused, even if the same host joins again.
     first.run_as_operator("members remove 2").succeeds().await;
     let admit = async |command: &str, body: &Value| {
         let token = token(command);
@@ -416,7 +418,7 @@ async fn joining_requires_a_valid_token() {
     returning["assignment"] = assignment;
     admit(&unused, &returning).await.problem(409, "node_removed");
 
-    // A new CA invalidates both used and unused join tokens, even before the node has loaded it.
+    // Replacing the CA's key file immediately invalidates all existing join tokens, used or not.
     let new = first.path("new").display().to_string();
     run(&["certs", "init", &new, "--cluster", "tallykeep"]).succeeds().await;
     let both = ["etc/ca.crt", "new/ca.crt"].map(|it| fs::read_to_string(first.path(it)).unwrap());
@@ -434,9 +436,10 @@ async fn interrupted_join_can_be_retried() {
     let (first, commands) = Host::first().await;
     let mut voters = vec![1];
     let mut hosts = Vec::new();
-    // Make `join` fail by creating a directory where it needs a file. The first obstacle stops it
-    // before it writes the configuration, and the second one afterwards. The second attempt is
-    // killed once the node is running, and the third must succeed.
+    // Each host needs three attempts to join. The first fails, because a directory is in the way of
+    // the file `obstacle`. The second is killed once the node is running. The third must succeed.
+    //
+    // The two obstacles cover a failure before and after `join` writes the configuration.
     for (obstacle, needs_new_token) in [("etc/ca.crt", false), ("lib/tallykeep.log", true)] {
         let (host, mut command) = (Host::new(), commands[hosts.len()].clone());
         fs::create_dir_all(host.path(obstacle)).unwrap();
@@ -456,7 +459,8 @@ async fn interrupted_join_can_be_retried() {
         })
         .await;
         drop(interrupted);
-        // The retry may find the join complete, because the interrupted command may have finished before it was killed.
+        // Accept the error "already has a node", because the previous attempt may have finished
+        // before it was killed.
         let (code, _, stderr) = host.start(&command).output().await;
         assert!(code == Some(0) || stderr.contains("already has a node"), "{stderr}");
         voters.push(voters.len() as u64 + 1);
@@ -495,7 +499,8 @@ async fn refreshing_a_recovery_file_never_replaces_its_recovery_key() {
     expected["files"]["operator.token"] = "changed".into();
     assert_eq!(host.read_toml("etc/recovery.toml"), expected);
 
-    // `--new-key` must fail on an existing file, or an operator could believe that a stolen key had been replaced.
+    // `--new-key` must fail if the file exists. If it silently kept the old key, an operator could
+    // believe that a stolen key had been replaced.
     assert_fails(refresh("etc/recovery.toml", &["--new-key"]), "already exists").await;
     assert_fails(refresh("new.toml", &[]), "--new-key").await;
     let printed: toml::Table =
@@ -541,8 +546,8 @@ async fn init_restore_keeps_application_credentials_but_invalidates_join_tokens(
         assert_eq!(new.read_toml("etc/node.toml")[name], old.read_toml("etc/node.toml")[name]);
     }
     assert!(!new.path("etc/recovery.toml").exists());
-    // The restored cluster has the same CA, so the CA fingerprint in the old join token still
-    // matches. The token must be rejected anyway, because it was issued before the restore.
+    // A join token that was issued before the restore must be rejected, even though the cluster's
+    // CA is unchanged.
     Host::new()
         .assert_rejected(&join.replace(&old.http(), &new.http()), "predates a restore")
         .await;
@@ -576,9 +581,8 @@ async fn init_restore_keeps_application_credentials_but_invalidates_join_tokens(
     spare.assert_rejected(&foreign, "--any-recovery-key").await;
     let foreign = format!("{foreign} --any-recovery-key");
 
-    // A restore rehearsal (`--drill`) must not write to production services. It rejects a backup
-    // URL in the environment, and drops the backup, archive and witness settings of the recovery
-    // file.
+    // A restore rehearsal (`--drill`) must not write to production services. The command must fail
+    // if the environment sets a backup URL, and must ignore such services in the recovery file.
     let variable = [("TALLYKEEP__BACKUPS__URL", "s3://b".as_ref())];
     assert_fails(spare.start_with("127.0.0.1", &foreign, &variable), "for a drill, remove").await;
     assert!(!spare.path("lib/tallykeep.pid").exists(), "no node may have started");

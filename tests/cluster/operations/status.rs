@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::audit::witnesses::{Mode, TestWitness};
 use crate::support::{Ports, Setup, Shim, TestCluster, make_certificates, run_with, wait_until};
 
-/// Disables the disk reserve, so that low space on the test machine causes at most a warning.
+/// Disables the minimum of free disk space, so that these tests also pass on a nearly full disk.
 const NO_RESERVE: &str = "storage = { disk_reserve_bytes = 0 }";
 
 /// Returns an environment with a dummy token, because `status --wait-ready` prints its full report
@@ -21,7 +21,8 @@ fn any_token() -> [(&'static str, &'static OsStr); 1] {
     [("TALLYKEEP_TOKEN", OsStr::new("any"))]
 }
 
-/// Waits until the command exits with `code`, and has printed all of `parts`. Returns its output.
+/// Reruns `tallykeep status` until it exits with `code` and prints all of `parts`. Returns that
+/// output.
 async fn wait_for_status(arguments: &[&str], code: i32, parts: &[&str]) -> String {
     wait_for_status_with(&[], arguments, code, parts).await
 }

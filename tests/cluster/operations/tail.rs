@@ -1,4 +1,4 @@
-//! Tests `/admin/tail`: streams of the requests that nodes handle.
+//! Tests `/admin/tail`, which streams a node's requests as they are handled.
 
 use std::time::Duration;
 
@@ -163,7 +163,8 @@ async fn slow_tail_client_is_notified_of_dropped_events() {
     let mut slow = socket.connect(address.parse().expect("an address")).await.expect("a node");
     let request = format!("GET /admin/tail HTTP/1.1\r\nhost: {address}\r\n\r\n");
     slow.write_all(request.as_bytes()).await.expect("the request is sent");
-    // Wait for the response to begin, because the stream includes only requests made after that.
+    // Wait for the status line, which shows that the stream is open. The stream would miss any
+    // checks sent earlier.
     let mut head = [0; 15];
     slow.read_exact(&mut head).await.expect("a status line");
     assert_eq!(&head, b"HTTP/1.1 200 OK");

@@ -45,8 +45,8 @@ async fn serials(cluster: &TestCluster, id: u64) -> Result<Vec<String>, String> 
     Ok(certificates.iter().map(serial).collect())
 }
 
-/// A wiped node receives no data while it presents another cluster's certificate. It receives a snapshot after loading
-/// the correct certificate on SIGHUP.
+/// The wiped node first presents another cluster's certificate, and must receive no data. The test
+/// then installs the correct certificate and sends SIGHUP to reload it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_node_receives_a_snapshot_only_after_it_loads_a_certificate_from_the_cluster_ca() {
     let mut cluster = TestCluster::start_as(secure_with("snapshot_log_bytes = 65536")).await;
@@ -268,8 +268,8 @@ async fn send_peer_requests(
         let addresses = Arc::new(move || vec![address.clone()]);
         let (silence_timeout, monitor) = (Duration::from_secs(2), TaskMonitor::default());
         let link = Link::new(dial.clone(), identity, 2, addresses, silence_timeout, &monitor);
-        // A status request announces the sender's address. Leave it empty, so that node 2 does not
-        // overwrite the address of the real node 1.
+        // Send an empty sender address. Node 2 would store any other value as the new address of
+        // the real node 1.
         let request = StatusRequest::new(NodeAddress::default());
         responses.push(link.call(Call::new("ANY", kind), &request).await);
     }
@@ -327,9 +327,8 @@ async fn peer_connections_require_a_valid_node_certificate() {
         }
     }
     assert!(cluster.log(2).contains("rejected a peer"));
-    // A peer with a different incarnation id (as from before a restore) triggers the
-    // `outdated_node` warning, but only if its certificate is valid. Otherwise anyone could cause
-    // false alarms.
+    // A peer that sends a wrong incarnation id (the id changes with each restore) triggers the
+    // `outdated_node` warning, but only if the peer has a valid certificate.
     assert!(!cluster.api().has_finding(2, "outdated_node").await);
     let node = TestDialer::with(Some(issue(&certs, &own, unmodified)));
     assert!(

@@ -1,4 +1,4 @@
-//! Tests which requests API tokens allow, and how accepted and rejected requests are recorded.
+//! Tests the permissions of API tokens, and the audit records of accepted and rejected requests.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -31,7 +31,7 @@ async fn send(api: &Api, method: Method, id: u64, path: &str, body: &Value) -> R
     Response::fetch(api.request(method, id, path).body(body.to_string())).await.expect("a response")
 }
 
-/// Creates a token at a node. Returns its id and its secret.
+/// Creates a token through node `id`. Returns the token's id and secret.
 async fn create(api: &Api, id: u64, body: Value) -> (String, String) {
     let response = send(api, Method::POST, id, PATH, &body).await;
     assert_eq!(response.status, 200, "{}", response.text());
@@ -41,7 +41,7 @@ async fn create(api: &Api, id: u64, body: Value) -> (String, String) {
     (text("id"), text("token"))
 }
 
-/// The content of a response, without its request id.
+/// Returns the JSON body of an error response, without `requestId`.
 fn problem_without_id(response: &Response) -> Value {
     let mut problem: Value = serde_json::from_str(&response.text()).expect("JSON");
     problem.as_object_mut().expect("a problem").remove("requestId").expect("an id");
@@ -297,8 +297,8 @@ async fn token_restricted_to_a_name_prefix_cannot_access_limiters_outside_that_p
     let form = form.headers(headers.into_iter().collect());
     Response::fetch(form).await.unwrap().problem(403, "cross_origin");
 
-    // The admin audit log must count each rejected request under its token. That includes requests
-    // with a revoked token, and rejections just before a shutdown.
+    // The admin audit log must show how many requests were rejected for each token, including a
+    // revoked one. A graceful restart must not lose any of these counts.
     let (revoked, secret) = create(operator, 1, json!({"name": "gone", "scopes": ["log"]})).await;
     assert_eq!(operator.delete(1, &format!("{PATH}/{revoked}")).await.status, 200);
     create(operator, 1, json!({"name": "idle", "scopes": ["log"]})).await;
@@ -376,8 +376,8 @@ async fn invalid_token_definitions_are_rejected() {
         (json!({"name": "a", "scopes": ["check"], "scope": 1}), "invalid_field"),
         (json!({"name": "a", "scopes": ["check"], "bindings": ["NONE"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["check"], "namePrefixes": [""]}), "invalid_field"),
-        // Each of these tokens is restricted to name prefixes or bindings that its scope cannot
-        // work with, such as the `log` scope with a rate limiter binding.
+        // These tokens combine a scope with an incompatible restriction. For example,
+        // `namePrefixes` has no meaning for the `metrics` scope.
         (json!({"name": "a", "scopes": ["metrics"], "namePrefixes": ["a"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["backup"], "namePrefixes": ["a"]}), "invalid_field"),
         (json!({"name": "a", "scopes": ["admin"], "bindings": ["RATE_LIMITER"]}), "invalid_field"),
@@ -447,7 +447,7 @@ async fn api_token_stays_valid_across_restarts_until_it_is_revoked_or_expires() 
     cluster.assert_equal_state().await;
 }
 
-/// Sends requests to a node as fast as it can. Returns how many were accepted, and how many rejected.
+/// Sends `count` requests to a node without pausing. Returns the counts `(accepted, rejected)`.
 async fn send_burst(api: &Api, id: u64, count: usize) -> (usize, usize) {
     let (mut accepted, mut rejected) = (0, 0);
     for _ in 0..count {
@@ -487,7 +487,7 @@ async fn token_is_throttled_to_its_request_rate() {
     throttled.wait_status(1, "/openapi.json", 200).await;
     let started_at = Instant::now();
     let (accepted, rejected) = send_burst(&throttled, 1, 50).await;
-    // The limit allows a burst of one second's requests, and then refills at the token's rate.
+    // The token may send two requests at once, and then two more per second.
     let accepted_max = 2.0 + 2.0 * started_at.elapsed().as_secs_f64();
     assert!(
         accepted as f64 <= accepted_max.ceil() && rejected > 0,
@@ -520,7 +520,7 @@ async fn leaderless_node_authenticates_known_tokens_but_rejects_writes() {
     cluster.kill(1);
     cluster.restart(1);
     operator.wait_status(1, "/admin/cluster", 200).await;
-    // The node cannot accept the token, because it may have been revoked while the node was down.
+    // The token may have been revoked while the node was down, so the node cannot accept it yet.
     known.get(1, "/admin/cluster").await.problem(503, "no_leader");
     operator.with_token(None).get(1, "/admin/cluster").await.problem(401, "unauthenticated");
     cluster.restart(2);
@@ -545,7 +545,7 @@ async fn admin_actions_and_failed_logins_are_recorded_without_secrets() {
         .await
         .problem(409, "already_member");
 
-    // Poll for the entries, because an action's `ended` entry is written shortly after the action completes.
+    // Poll, because the node records the end of an admin action asynchronously.
     let entries = async |action: &str, count: usize| {
         wait_until(&format!("{count} entries of {action}"), async || {
             let found = operator.admin_log(3, &json!({"type": "admin", "action": action})).await;
@@ -601,7 +601,8 @@ async fn admin_actions_and_failed_logins_are_recorded_without_secrets() {
     let path = format!("/do/AUDIT_LOGGER/id/{hex}/log");
     send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "protected_object");
 
-    // A secret that is mistakenly sent as an id or a name must not be stored either.
+    // A user may paste a token's secret where its id or name belongs. Such requests must be
+    // rejected without storing the secret.
     let digits = secret.rsplit_once('_').expect("a secret").1;
     for id in [&secret, &secret.replace('_', "%5F"), digits] {
         operator.delete(1, &format!("{PATH}/{id}")).await.problem(400, "invalid_parameter");
@@ -616,8 +617,7 @@ async fn admin_actions_and_failed_logins_are_recorded_without_secrets() {
         let (status, _) = cluster.terminate(node).await;
         assert!(status.success());
     }
-    // As a control, check that searching the data directory does find the token's name. Otherwise
-    // the search for secrets below would prove nothing.
+    // Search for the token's name first, to prove that `contains` can find stored text.
     assert!(contains(&cluster.data(1), "recorded-name"));
     for secret in [secret.as_str(), cluster.operator()] {
         let digits = secret.rsplit_once('_').expect("a secret").1;
@@ -755,7 +755,8 @@ async fn tail_stream_ends_when_its_token_is_revoked() {
         let request = api.request(Method::GET, node, "/admin/tail").timeout(TIMEOUT);
         let mut response = request.send().await.expect("a response");
         assert_eq!(response.status(), 200);
-        // Wait for the first chunk, because the stream includes only requests made after that.
+        // Wait for the first chunk, which shows that the stream is open. The stream would miss any
+        // requests sent earlier.
         response.chunk().await.expect("a chunk").expect("the stream is still open");
         response
     };

@@ -101,7 +101,7 @@ async fn log_lines_and_admin_audit_entries_contain_the_request_id() {
     }
     wait_for_log_line(&cluster, node, &["tallykeep::record", "change-4711", "begun"]).await;
 
-    // A request with an unknown token is logged with its id.
+    // When the node rejects an unknown token, it logs the request id.
     let unknown = api.with_token(Some("tk_0011223344556677_00"));
     let rejected = fetch_response(put(&unknown).header("x-request-id", "refused-4711")).await;
     rejected.problem(401, "unauthenticated");
@@ -160,7 +160,8 @@ impl Collector {
                     }
                 }
             }
-            // Store the batch atomically, so that a test that sees a request's span also sees its child spans.
+            // Store all spans under one lock, so that a test never sees a parent span without its
+            // children.
             collector.0.lock().expect("an unpoisoned lock").extend(received);
             "{}"
         }
@@ -236,7 +237,8 @@ async fn spans_of_sampled_requests_reach_a_collector() {
         }
     }
 
-    // The node respects a client's decision not to sample, but samples a request without `traceparent`.
+    // The node does not trace a request whose `traceparent` header says "not sampled" (`00`). For a
+    // request without that header, the node starts a new trace.
     let unsampled = check(&api, follower).header("traceparent", parent("00"));
     fetch_response(unsampled.header("x-request-id", "unsampled")).await;
     let own_id = fetch_response(check(&api, follower)).await.header("x-request-id").to_owned();
@@ -247,7 +249,7 @@ async fn spans_of_sampled_requests_reach_a_collector() {
     let check_spans = collector.spans("name", "POST /check");
     assert!(check_spans.iter().filter_map(ids).all(|id| id != "unsampled"));
 
-    // A node sends the spans of its last responses before it stops.
+    // A node exports its buffered spans before it shuts down.
     fetch_response(check(&api, follower).header("x-request-id", "the-last")).await;
     cluster.terminate(follower).await;
     collector.request("the-last").await;

@@ -51,14 +51,15 @@ async fn cluster_version_rises_only_after_every_node_is_upgraded() {
     let mut cluster = TestCluster::start_as(Setup::with(OLD)).await;
     let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
     load.progress(REQUESTS_PER_STEP).await;
-    // Upgrade two of the three nodes, with a downgrade in between. The version must stay at 1 because of the third
-    // node.
+    // Upgrade nodes 1 and 2, then roll node 1 back and upgrade it again. The cluster must stay at
+    // version 1, because node 3 is still old.
     for (id, from, to) in [(1, OLD, NEW), (2, OLD, NEW), (1, NEW, OLD), (1, OLD, NEW)] {
         restart_as(&mut cluster, id, from, to).await;
         load.progress(REQUESTS_PER_STEP).await;
         wait_for_version(&cluster, 1).await;
     }
-    // An upgraded leader does not raise the version even while the old node is down.
+    // The cluster must stay at version 1 while node 3 is down, although all running nodes are
+    // upgraded.
     cluster.kill(3);
     load.progress(REQUESTS_PER_STEP).await;
     wait_for_version(&cluster, 1).await;
@@ -134,9 +135,8 @@ async fn rolling_upgrade_and_rollback_preserve_data_under_load() {
 
     let api = cluster.api().clone();
     let mut exchanges = store_samples(&api, 1, "before").await;
-    // Test snapshots in both directions: wipe node 1 whenever it switches builds, so that it needs
-    // a snapshot from the other build. Do this before the load starts, because a wiped node rejects
-    // requests.
+    // Each build must accept the other build's snapshots. Wipe node 1 whenever it switches builds,
+    // so that it needs a snapshot from a node that has not switched yet.
     for program in [&new, &old] {
         for id in cluster.ids() {
             cluster.terminate(id).await;
@@ -173,8 +173,8 @@ async fn rolling_upgrade_and_rollback_preserve_data_under_load() {
     }
     wait_for_version(&cluster, u64::from(VERSION_MAX) + 1).await;
     for id in cluster.ids() {
-        // `/admin/next` returns how often it has been applied. The count starts at 1, which shows
-        // that none of the earlier, rejected calls was applied.
+        // `/admin/next` increments a replicated counter and returns it. The first call here must
+        // return 1, which shows that the rejected calls above had no effect.
         assert_eq!(api.post(id, "/admin/next", "").await.json(), id);
     }
     load.progress(REQUESTS_PER_STEP).await;
@@ -245,7 +245,7 @@ async fn propose_new_command(version_max: u8) -> Result<Outcome> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_command_of_a_newer_version_is_rejected_until_the_cluster_supports_it() {
     assert_eq!(propose_new_command(1).await.unwrap_err().code, Code::NotYetSupported);
-    // With version 2 enabled, the command passes the version check. `Misplaced` proves that,
-    // because only the state machine returns it, after the command has been committed.
+    // With version 2 enabled, the command must reach the state machine. `Misplaced` is the state
+    // machine's reply to this test command.
     assert_eq!(propose_new_command(2).await.unwrap(), Outcome::Rejected(Rejection::Misplaced));
 }

@@ -1,7 +1,7 @@
-//! Tests that a client that tries to exhaust a node's resources is limited to its share, so that other clients are
-//! still served.
+//! Tests that one greedy client cannot exhaust a node's resources. The node must limit that client
+//! and keep serving the others.
 //!
-//! The greedy client has its own address, so the node can distinguish it from the well-behaved client.
+//! The greedy client connects from its own IP address, so that the node can tell it apart.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ const HOUR_MS: u64 = 3_600_000;
 const GREEDY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
 /// Maximum time that a node needs to respond, plus a margin for a busy machine.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(8);
-/// Bytes of `details` in each entry of [`start_with_large_entries`].
+/// The size of `details` in each entry that [`start_with_large_entries`] logs.
 const DETAILS_BYTES: usize = 250 * 1024;
 
 /// Starts a node with enough data that query pages reach their byte limit, and exports overflow the socket buffers.
@@ -146,8 +146,8 @@ async fn abandoned_requests_use_a_bounded_number_of_threads() {
             assert_requests_succeed(api).await;
         };
         let (threads, ()) = measure_peak(|| cluster.threads(1), attack).await;
-        // The greedy client may use half of the query and export slots, and an export needs two threads. Allow twice
-        // that many threads, to cover idle threads, the other client and background work.
+        // The greedy client may occupy `QUERIES_MAX / 2 + EXPORTS_MAX` threads. Allow twice as
+        // many, to cover idle threads and the node's other work.
         let threads_max = before + (QUERIES_MAX + 2 * EXPORTS_MAX) as u64;
         assert!(threads <= threads_max, "{path}: {threads} threads, {before} before");
     }
@@ -165,8 +165,7 @@ async fn query_without_reading(target: SocketAddr) -> Vec<TcpStream> {
     connections
 }
 
-/// Returns the number of entries in the largest query page that the node gives this client, or 0 if
-/// the node responds with 503.
+/// Requests a page of 10,000 entries and returns how many the node sent. A 503 counts as 0.
 async fn count_page_entries(api: &Api) -> Result<u64, String> {
     let response = api.post(1, "/query", r#"{"limit":10000,"type":"large"}"#).await;
     match response.status {
@@ -203,7 +202,7 @@ async fn client_that_never_reads_its_responses_cannot_exhaust_the_memory_of_a_no
     .await;
 }
 
-/// Sends bodies over HTTP/2 whose last byte never arrives. Returns the statuses of the responses.
+/// Sends HTTP/2 requests but withholds the last byte of each body. Returns the response statuses.
 async fn send_unfinished_bodies(target: SocketAddr) -> Vec<u16> {
     let mut responses = JoinSet::new();
     for _ in 0..4 {
@@ -288,8 +287,8 @@ async fn one_client_cannot_exhaust_the_storage_for_idempotency_keys() {
     let check = |name: &str| -> Value {
         serde_json::from_str(&check_body(name, 1, HOUR_MS)).expect("a check")
     };
-    // Each batch has one admitted and 998 denied checks. Only admitted checks are stored under the
-    // idempotency key, so the batches use just 20 of the client's 2,000 stored responses.
+    // Denied checks must not use up the storage for idempotency keys. Each batch has one allowed
+    // check and 998 denied checks, so the node stores only 20 responses in total.
     for number in 0..20 {
         let name = format!("denied-{number}");
         let checks: Vec<_> = (0..999).map(|_| check(&name)).collect();
@@ -315,8 +314,8 @@ async fn one_client_cannot_exhaust_the_storage_for_idempotency_keys() {
         RESPONSES_MAX / 2 - 80,
         "a client may use half of the capacity, in whole batches"
     );
-    // Stored responses to checks and to log requests have separate quotas, so the greedy client can
-    // still send checks with an idempotency key.
+    // The greedy client can still send checks with an idempotency key, because checks and log
+    // requests have separate quotas.
     let checks: Vec<_> = (0..100).map(|number| check(&format!("own-{number}"))).collect();
     let response =
         greedy.post_with_key(1, "/check/batch", "own", json!({"checks": checks}).to_string()).await;

@@ -55,7 +55,8 @@ async fn exchange(address: String, input: Vec<u8>) -> Vec<u8> {
     response
 }
 
-/// Sends each input on its own connection, to one node after the other. Returns each input with its response.
+/// Sends each input on a new connection, choosing the nodes round-robin. Returns each input with
+/// its response.
 async fn exchange_all(addresses: &[String], inputs: Vec<Vec<u8>>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let (mut tasks, mut responses) = (JoinSet::new(), Vec::new());
     for (input, address) in inputs.into_iter().zip(addresses.iter().cycle()) {
@@ -71,7 +72,8 @@ async fn exchange_all(addresses: &[String], inputs: Vec<Vec<u8>>) -> Vec<(Vec<u8
     responses
 }
 
-/// Returns one address of each node from node 1's configuration. `port` is `"http"` or `"peer"`.
+/// Returns every node's HTTP address or peer address, depending on whether `port` is `"http"` or
+/// `"peer"`.
 fn addresses(cluster: &mut TestCluster, port: &str) -> Vec<String> {
     let text = fs::read_to_string(cluster.config(1)).expect("a configuration");
     let settings: toml::Table = text.parse().expect("TOML");
@@ -249,7 +251,7 @@ async fn node_replies_to_every_malformed_peer_request() {
     let mut random = StdRng::seed_from_u64(test_seed() + 2);
     for (id, address) in (1..).zip(&addresses) {
         let mut stream = TcpStream::connect(address).await.expect("the node listens");
-        // Send a valid member's handshake, so that the node reads the requests that follow.
+        // Pose as another member in the handshake, so that the node reads the requests that follow.
         let hello = Identity::new(CLUSTER, id % 3 + 1, None).build_hello(id);
         stream.write_all(&frame(&codec::encode(&hello))).await.expect("a handshake");
         let welcome = timeout(TIMEOUT, read_frame(&mut stream)).await.expect("a welcome");
@@ -281,14 +283,14 @@ async fn node_replies_to_every_malformed_peer_request() {
             "each request must get one reply"
         );
 
-        // A forwarded batch of commands that is too large for a Raft log entry is rejected.
+        // The node rejects a `FORWARD` request that is too large to fit in a Raft log entry.
         let large = vec![1; FORWARD_BYTES_MAX + 1];
         stream.write_all(&request(7, FORWARD.kind(), &large)).await.expect("a request");
         let reply = timeout(TIMEOUT, read_frame(&mut stream)).await.expect("a reply");
         let rejection = format!("FORWARD request exceeds {FORWARD_BYTES_MAX} bytes");
         assert!(reply.ends_with(rejection.as_bytes()), "{reply:?}");
 
-        // A frame without a header ends the connection.
+        // The node closes the connection if a frame is too short to contain a request header.
         stream.write_all(&frame(b"short")).await.expect("a frame");
         let mut rest = Vec::new();
         let ended = timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;

@@ -18,7 +18,8 @@ const JUMP_MS: u64 = 40 * 24 * HOUR_MS;
 const TOLERANCE_MS: u64 = 5 * 60 * 1000;
 const NAMED_LOG: &str = "/do/AUDIT_LOGGER/name/tenant";
 
-/// A cluster with tokens and the default retention of 30 days, whose nodes share a wall clock.
+/// A cluster whose nodes share a fake wall clock that the test can shift. The cluster requires API
+/// tokens, and keeps audit entries for 30 days.
 struct ShiftedCluster {
     cluster: TestCluster,
     api: Api,
@@ -64,9 +65,10 @@ impl ShiftedCluster {
         .await;
     }
 
-    /// Asserts that each node's wall clock is about `offset_ms` ahead of the cluster's clock. Also
-    /// asserts that a jump of about `unconfirmed_ms` in the cluster's clock awaits an operator's
-    /// confirmation.
+    /// Asserts that each node's wall clock is about `offset_ms` ahead of the cluster's clock.
+    ///
+    /// When the cluster's clock jumps forward, an operator must confirm the jump. `unconfirmed_ms`
+    /// is the expected size of the unconfirmed jump, or 0 if there is none.
     async fn assert_clocks(&self, offset_ms: f64, unconfirmed_ms: f64) {
         for id in self.api.ids() {
             let clock = self.api.get(id, "/admin/clock").await.json();
@@ -102,8 +104,8 @@ impl ShiftedCluster {
         self.entries(path, query).await.iter().map(|entry| entry["action"].clone()).collect()
     }
 
-    /// Waits for the periodic cleanup of expired data (a tick), by watching for the removal of a limiter with a 1 ms
-    /// window.
+    /// Waits until the periodic cleanup (the tick) has run. Creates a limiter with a 1 ms window,
+    /// and waits for the cleanup to delete it.
     async fn wait_tick(&self) {
         self.api.post(1, "/do/RATE_LIMITER/name/tick/check", check_body("tick", 1, 1)).await;
         self.api.wait_status(3, "/admin/objects/RATE_LIMITER/name/tick", 404).await;

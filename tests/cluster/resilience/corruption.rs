@@ -87,7 +87,7 @@ fn flip_bit_in_wal(data: &Path, text: &str) {
     flip_bit_at(&path, offset);
 }
 
-/// Waits until a node responds to `path` with `status` and all these texts.
+/// Polls `path` until the response has `status` and contains every string in `texts`.
 async fn wait_response(cluster: &TestCluster, node: u64, path: &str, status: u16, texts: &[&str]) {
     wait_until(&format!("{path} of node {node} contains {texts:?}"), async || {
         let response =
@@ -212,8 +212,8 @@ async fn nodes_keep_corrupt_data_for_the_operator_when_a_majority_is_corrupt() {
     }
 }
 
-/// If `recover` accepted a corrupt node, an operator might rebuild the cluster from it and discard the other nodes'
-/// data.
+/// `recover` rebuilds a cluster from one node and discards the other nodes' data, so it must first
+/// verify that this node's data is intact.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recover_command_rejects_a_node_with_undetected_corruption() {
     let mut cluster = start_with_entries(Setup { nodes: 1, ..Setup::default() }).await;
@@ -224,8 +224,8 @@ async fn recover_command_rejects_a_node_with_undetected_corruption() {
     assert!(code == Some(1) && stderr.contains("use another node"), "{stderr}");
 }
 
-/// After a failed read, a node writes a `CORRUPT` marker file. The test writes that marker on all
-/// nodes but leaves their data intact, as a brief outage of shared storage would.
+/// Simulates a brief outage of shared storage. Every node gets the `CORRUPT` marker file that a
+/// failed read leaves behind, but its data stays intact.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_recovers_from_a_transient_io_error_on_all_nodes() {
     let mut cluster = start_with_entries(Setup::default()).await;
@@ -274,8 +274,8 @@ async fn node_with_quarantined_data_does_not_bootstrap_a_new_cluster() {
     .await;
 }
 
-/// The node must detect the corruption when it takes the backup. The backup's checksums would be
-/// computed from the corrupt bytes, so the backup would look intact later.
+/// The node must detect the corruption while it takes the backup. Otherwise it would compute the
+/// backup's checksums from corrupt bytes, and the backup would look intact.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_fails_if_a_table_file_is_corrupt() {
     let mut cluster = start_with_entries(Setup { nodes: 1, ..Setup::default() }).await;
@@ -353,7 +353,8 @@ fn kept_entries<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str>
 async fn diverged_node_quarantines_its_data_and_its_entries_can_be_salvaged() {
     let mut cluster = TestCluster::start().await;
     cluster.expect("a different history");
-    // The diverged node logs this error if it receives a signing request before it stops.
+    // Tolerate errors that mention the audit log, because node 1's copy will differ from its peers'
+    // copies.
     cluster.expect("audit log");
     let (api, old) = (cluster.api().clone(), cluster.dir().join("old"));
     let entry = |action| json!({"type": "kept", "action": action}).to_string();
@@ -398,7 +399,8 @@ async fn salvage_exports_all_entries_despite_a_truncated_manifest() {
     let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
     let (api, data) = (cluster.api().clone(), cluster.data(1));
     let entry = json!({"type": "kept", "action": "a"}).to_string();
-    // Restart several times to create several table files, because each start flushes the write-ahead log to a new one.
+    // Create several table files by restarting. Each start flushes the write-ahead log to a new
+    // table file.
     for round in 0..3 {
         if round > 0 {
             cluster.restart(1);
@@ -461,7 +463,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     assert!(lost_ids.iter().zip(found).all(|(id, line)| line.contains(id)));
     assert!(files["tenant"].contains(&named));
 
-    // A copy of the current data yields nothing to salvage, not even from the admin audit log.
+    // Salvage must export nothing from an up-to-date copy, because the cluster already has all of
+    // the copy's entries.
     let own = cluster.dir().join("own");
     cluster.kill(1);
     copy(&data, &own);
@@ -470,8 +473,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     let (code, printed, files) = salvage(&cluster, &own).await;
     assert!(code == 0 && files.is_empty(), "{printed}");
 
-    // Salvage exports nothing for a new cluster with a retention of one second, because every entry
-    // in the `later` copy is older than that.
+    // Start an empty cluster with a retention of one second. Salvage must export nothing, because
+    // all entries in the `later` copy count as expired.
     cluster.kill(1);
     cluster.wipe(1);
     cluster.reconfigure(1, "id = 1\ndata", "retention = \"1s\"\nid = 1\ndata");
@@ -492,8 +495,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     let (code, printed, files) = salvage(&cluster, &later).await;
     assert!(code == 0 && files["tenant"].contains(&named), "{printed}");
 
-    // For an empty cluster with the default retention, salvage exports every entry that is still
-    // readable after the `later` copy is corrupted.
+    // Start an empty cluster with the default retention, and corrupt the `later` copy. Salvage must
+    // export every entry that is still readable.
     cluster.kill(1);
     cluster.wipe(1);
     cluster.reconfigure(1, "retention = \"1s\"\n", "");
@@ -509,8 +512,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     let (code, printed, mut files) = salvage(&cluster, &later).await;
     files.retain(|log, _| !["tenant", "private"].contains(&log.as_str()));
     let salvaged = kept_entries(files.values());
-    // Salvage recovers the entries of the corrupt table file from the Raft log. That log is corrupt
-    // at the entry `two`, so the entries `two` and `three` are lost.
+    // The table file is corrupt, so salvage reads the entries from the Raft log instead. The Raft
+    // log is unreadable from the entry `two` onwards, so `two` and `three` are lost.
     assert!(code == 1 && printed.contains("unreadable: log entries"), "{printed}");
     let mut others = kept_entries([&all]);
     others.retain(|line| !line.contains(&lost_ids[1]) && !line.contains(&lost_ids[2]));
@@ -523,7 +526,8 @@ async fn salvage_exports_entries_missing_from_the_cluster_even_from_corrupt_file
     assert_eq!(kept_entries([&export(&cluster, 1).await]), salvaged);
 }
 
-/// Kills the only node, and starts a new cluster in its place. Returns a copy of its data directory.
+/// Kills the only node and restarts it with an empty disk. Returns the path of a copy of the old
+/// data directory.
 async fn replace_with_empty_cluster(cluster: &mut TestCluster) -> PathBuf {
     let old = cluster.dir().join("old");
     cluster.kill(1);
@@ -557,7 +561,7 @@ async fn salvage_uses_the_snapshot_if_the_state_is_corrupt() {
         (replace_with_empty_cluster(&mut cluster).await, cluster.dir().join("damaged"));
     let tables = |dir: &Path| -> Vec<PathBuf> {
         let paths = read_files(dir).into_iter().map(|(path, _)| path);
-        // Skip empty table files, which are unused leftovers of a compaction that the kill interrupted.
+        // Skip empty table files. Killing the node during a compaction can leave them behind.
         let is_written = |path: &PathBuf| path.metadata().unwrap().len() > 0;
         paths
             .filter(|path| path.extension().is_some_and(|it| it == "sst"))
@@ -574,8 +578,8 @@ async fn salvage_uses_the_snapshot_if_the_state_is_corrupt() {
             "{}: {printed}",
             table.display()
         );
-        // Corrupt the snapshot's copy of the table file too, because it is usually a hard link to the same file.
-        // Salvage may then lose the entries in the corrupt part.
+        // Corrupt the same table file in the snapshot too. No intact copy is left, so salvage may
+        // lose some entries.
         let mut snapshot_copies = tables(&corrupted.join("snapshots"));
         snapshot_copies.retain(|snapshot_copy| snapshot_copy.file_name() == table.file_name());
         snapshot_copies.iter().for_each(|snapshot_copy| flip_bit_at(snapshot_copy, 20));
@@ -625,8 +629,8 @@ async fn salvage_exports_the_entries_before_a_corrupt_record_in_the_write_ahead_
         assert!(kept_entries(files.values()) == earlier, "{action}: {printed}");
         assert!(code == 1 && !printed.contains("MANIFEST"), "{action}: {printed}");
     }
-    // The `SYNCED` file records how far the Raft log was synced. Without it, a corrupt last record
-    // looks like the normal end of the log, so salvage must report the missing file.
+    // Salvage must report a missing `SYNCED` file. It needs that file to tell a corrupt last record
+    // from the normal end of the Raft log.
     fs::remove_file(corrupted.join("log/SYNCED")).unwrap();
     let (code, printed, _) = salvage(&cluster, &corrupted).await;
     assert!(code == 1 && printed.contains("SYNCED"), "{printed}");

@@ -35,8 +35,8 @@ async fn assert_entries(cluster: &TestCluster, node: u64, ids: &[String]) {
     assert_eq!(found, ids);
 }
 
-/// Restarts node 2, which must log `message`, and then node 1. Asserts that all nodes end up with
-/// the entries `ids`.
+/// Restarts node 2, waits until it logs `message`, and then restarts node 1. Asserts that all nodes
+/// end up with the entries `ids`.
 ///
 /// Only node 1 still has the newest entry. Node 2 must therefore not vote before node 1 is back, or
 /// nodes 2 and 3 would elect a leader without that entry.
@@ -54,7 +54,7 @@ async fn assert_rejoins_without_loss(cluster: &mut TestCluster, message: &str, i
     }
 }
 
-/// Logs an entry that nodes 1 and 2 have and node 3 lacks, then stops all nodes. Returns the entry's id.
+/// Kills node 3, logs an entry, and then kills nodes 1 and 2. Returns the entry's id.
 async fn log_without_node_3(cluster: &mut TestCluster) -> String {
     cluster.kill(3);
     let id = log(cluster, 1, "while node 3 is away").await;
@@ -117,8 +117,9 @@ async fn data_directory_in_a_newer_format_is_not_treated_as_corrupt() {
 async fn peers_detect_a_stale_copy_of_a_data_directory() {
     let mut cluster = TestCluster::start().await;
     let mut ids = vec![log(&cluster, 1, "first").await];
-    // Roll node 2 back in three ways: to a copy of its data directory taken while it was stopped,
-    // to such a copy of only its Raft log, and to a copy taken while it was running.
+    // Roll node 2 back to an old copy of its files. The first round copies the whole data
+    // directory, and the second only the Raft log. The third copies the whole directory without
+    // shutting the node down.
     for (part, running) in [("", false), ("log", false), ("", true)] {
         let (own, old) = (cluster.data(2).join(part), cluster.dir().join("old"));
         if running {
@@ -156,8 +157,8 @@ async fn peers_detect_a_stale_copy_of_a_data_directory() {
     cluster.assert_equal_state().await;
 }
 
-/// Edits the configuration file of the stopped node `config_id`, replacing the addresses of node
-/// `id` with those of node `address_id`.
+/// Gives node `id` the addresses that are reserved for node `address_id`. Only the configuration
+/// file of node `config_id` is changed.
 fn relocate(cluster: &mut TestCluster, config_id: u64, id: u64, address_id: u64) {
     let (from, to) = (cluster.new_node(id), cluster.new_node(address_id));
     for address in [3, 5] {
@@ -171,7 +172,8 @@ async fn nodes_rejoin_after_their_addresses_change() {
     let mut cluster = TestCluster::start_as(Setup { spares: 4, ..Setup::default() }).await;
     let mut ids = vec![log(&cluster, 1, "first").await];
 
-    // One node moves, and only its own configuration has its new address.
+    // Move node 3 to the addresses of spare 7, without updating the other nodes' configuration
+    // files.
     cluster.kill(3);
     relocate(&mut cluster, 3, 3, 7);
     cluster.restart(3);
@@ -231,7 +233,8 @@ async fn only_the_last_started_clone_of_a_node_stays_in_the_cluster() {
     clone.fails(4, "knows of a later start of node 3").await;
     cluster.wait_ready_one(3).await;
 
-    // The clone lacks an entry that only nodes 2 and 3 store, so it must not form a majority with node 1.
+    // Store an entry on nodes 2 and 3 only, and then run only node 1 and the clone. Both lack the
+    // entry, so they must not elect a leader.
     cluster.kill(1);
     ids.push(log(&cluster, 2, "while node 1 is away").await);
     cluster.kill(2);
@@ -258,7 +261,7 @@ async fn restored_cluster_excludes_a_node_with_pre_restore_data() {
     cluster.command_ok(&format!("backup {backup}")).await;
     let found = cluster.api().query(1, &json!({"type": "kept"})).await;
     let mut ids = vec![found["entries"][0]["id"].as_str().expect("an id").to_owned()];
-    // The old cluster continues for a while, with entries that the backup lacks.
+    // Log more entries, so that the old cluster is ahead of the backup.
     for _ in 0..20 {
         log(&cluster, 2, "after the backup").await;
     }

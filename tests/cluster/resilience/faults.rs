@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use crate::support::{Api, Load, Response, Setup, TestCluster, test_seed, wait_until};
 
-/// While a majority of disks is nearly full, logging is rejected, and checks and reads continue. Logging resumes when
-/// there is space again, without a restart.
+/// While a majority of the nodes are low on disk space, the cluster rejects audit entries but still
+/// serves checks and reads. Once space is freed, it accepts entries again without a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logging_is_rejected_on_low_disk_space_and_resumes_when_space_is_freed() {
     let (ballast, margin_bytes, free) = Ballast::prepare();
@@ -65,8 +65,9 @@ async fn logging_is_rejected_on_low_disk_space_and_resumes_when_space_is_freed()
     cluster.assert_equal_state().await;
 }
 
-/// RocksDB frees the space of deleted entries in compactions, which new writes normally trigger. A
-/// node that is low on disk space rejects new entries, so it must start a compaction itself.
+/// Deleted entries occupy disk space until RocksDB runs a compaction. Normally, new writes trigger
+/// compactions. A node that is low on disk space rejects new entries, so it must start a compaction
+/// itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shortening_retention_frees_space_on_a_nearly_full_disk() {
     let settings = "snapshot_log_bytes = 1048576\nstorage.disk_reserve_bytes = 0";
@@ -95,7 +96,7 @@ async fn shortening_retention_frees_space_on_a_nearly_full_disk() {
     wait_size("", 0..12 << 20).await;
 }
 
-/// Returns the size of the table files below `path`, in bytes.
+/// Returns the total size in bytes of the SST files below `path`.
 fn measure_tables(path: &Path) -> u64 {
     if path.extension().is_some_and(|it| it == "sst") {
         return path.metadata().map_or(0, |found| found.len());
@@ -112,8 +113,8 @@ async fn node_with_a_full_disk_rejects_rate_limit_checks_unless_they_use_the_ope
     let mut cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::default() }).await;
     cluster.expect("the disk is full");
     cluster.terminate(3).await;
-    // The disk should count as full once its free space has dropped by `margin_bytes`. A node
-    // reports a full disk below a quarter of its reserve, hence the factor of four.
+    // A node considers its disk full when the free space is less than a quarter of
+    // `disk_reserve_bytes`. Multiply by four to put that threshold at `free - margin_bytes`.
     let (data, reserve) = ("data = \"data3\"", (free - margin_bytes) * 4);
     cluster.reconfigure(3, data, &format!("{data}\nstorage.disk_reserve_bytes = {reserve}"));
     cluster.start_node(3).await;
@@ -148,8 +149,8 @@ struct Ballast {
 }
 
 impl Ballast {
-    /// Returns an empty ballast file, a safety margin in bytes, and the disk's free bytes. Tests
-    /// set their threshold one margin below the free space, and fill two margins to cross it.
+    /// Returns `(ballast, margin_bytes, free_bytes)`. To simulate a full disk, a test configures a node
+    /// to tolerate only `margin_bytes` of further disk use, and then grows the ballast file beyond that.
     fn prepare() -> (Self, u64, u64) {
         let _lock =
             File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/ballast.lock")).expect("a file");
@@ -180,8 +181,8 @@ async fn query_entry_ids(api: &Api, id: u64) -> Vec<String> {
     entries.iter().map(|entry| entry["id"].as_str().expect("an id").to_owned()).collect()
 }
 
-/// Without a majority, a node must return an error instead of a possibly wrong result, and later resume service
-/// automatically.
+/// Without a quorum, a node must return errors, because its data may be stale. It must recover by
+/// itself when the quorum is restored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_a_quorum_returns_503_until_the_quorum_is_restored() {
     let mut cluster = TestCluster::start().await;
@@ -223,7 +224,7 @@ async fn node_without_a_quorum_returns_503_until_the_quorum_is_restored() {
     cluster.assert_equal_state().await;
 }
 
-/// Concurrently sends one node a request of each kind that requires a quorum.
+/// Sends each kind of request that needs a quorum to `node`, all at the same time.
 async fn send_all_request_kinds(api: &Api, node: u64) -> Vec<Response> {
     let check = r#"{"identifier":"none","config":{"requests":1,"windowMs":1000}}"#;
     let entry = r#"{"type":"none","action":"a"}"#;
@@ -251,7 +252,8 @@ async fn assert_503(api: &Api, node: u64) {
     }
 }
 
-/// Waits until the node has detected the loss of the majority, and rejects requests without waiting for their deadline.
+/// Waits until the node rejects requests immediately. It does so once it has detected the loss of
+/// the quorum.
 async fn assert_immediate_503(api: &Api, node: u64) {
     wait_until("every request is rejected long before its deadline", async || {
         let responses = timeout(Duration::from_secs(2), send_all_request_kinds(api, node)).await;

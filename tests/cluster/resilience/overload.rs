@@ -13,7 +13,7 @@ use crate::support::{Setup, TestCluster};
 
 /// Maximum number of client connections that a node accepts.
 const CONNECTIONS_MAX: usize = 4096;
-/// Connections that the test tries to open, if this process may open that many.
+/// Number of connections that the test opens, if the limit on open files allows it.
 const CONNECTIONS_TRIED: usize = 10_000;
 /// Upper bound on a node's memory under any load. It includes 384 MiB for full block caches and write buffers.
 const MEMORY_BYTES_MAX: u64 = 1024 * 1024 * 1024;
@@ -85,8 +85,8 @@ async fn ten_thousand_idle_and_slow_clients_do_not_block_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overloaded_node_rejects_excess_requests_immediately_and_applies_the_rest() {
     const CLIENTS: usize = 600;
-    // Use the production Raft log size, because it determines the write buffers and therefore memory use and response
-    // times.
+    // Use the production value of `snapshot_log_bytes`. This setting determines the size of the
+    // write buffers, so it affects memory use and response times.
     let cluster = TestCluster::start_as(Setup::with_production_log_size()).await;
     let api = cluster.api().clone();
     // The clients send 150 MB concurrently, but a node queues at most 64 MiB, so it must reject some requests.
@@ -113,8 +113,8 @@ async fn overloaded_node_rejects_excess_requests_immediately_and_applies_the_res
                 match response.json()["code"].as_str() {
                     Some("overloaded") => rejected += 1,
                     Some("unknown_outcome") => unknown += 1,
-                    // Tolerate `no_leader`, because on a slow machine the flood can make the node's requests to both
-                    // peers time out.
+                    // Tolerate `no_leader`. On a slow machine, the overloaded node can lose contact
+                    // with both peers.
                     Some("no_leader") => {}
                     _ => panic!("{}", response.text()),
                 }

@@ -28,17 +28,18 @@ pub struct Api {
 }
 
 impl Api {
-    /// A client of the nodes at `urls`, the first of which has the id 1.
+    /// Creates a client for the nodes at `urls`. The first URL belongs to node 1.
     pub fn new(urls: Vec<String>) -> Self {
         Self::trusting(&Trust::empty(), urls)
     }
 
-    /// Creates a client of the nodes at `urls`, which verifies TLS certificates with `trust`.
+    /// Like [`Self::new`], but the client verifies TLS certificates with `trust`.
     pub fn trusting(trust: &Trust, urls: Vec<String>) -> Self {
         Self { client: client(trust, None), urls, token: None }
     }
 
-    /// Returns a client of the same nodes, without TLS, that connects from another source address, such as `127.0.0.2`.
+    /// Returns a copy of this client that connects from `address`, such as `127.0.0.2`. The copy
+    /// does not support TLS.
     pub fn with_source(&self, address: IpAddr) -> Self {
         Self { client: client(&Trust::empty(), Some(address)), ..self.clone() }
     }
@@ -63,7 +64,7 @@ impl Api {
         &self.urls[usize::try_from(id).expect("a small id") - 1]
     }
 
-    /// Builds a request to a node, which the caller completes and sends with [`Response::fetch`].
+    /// Starts building a request to node `id`. Send the finished request with [`Response::fetch`].
     pub fn request(&self, method: Method, id: u64, path: &str) -> RequestBuilder {
         let mut request = self.client.request(method, format!("{}{path}", self.url(id)));
         if path.starts_with("/admin/") {
@@ -205,7 +206,7 @@ impl Api {
         self.log_at(id, "/log", body).await
     }
 
-    /// Posts an entry to a path. Returns the entry's id.
+    /// Like [`Self::log`], but posts to `path`.
     pub async fn log_at(&self, id: u64, path: &str, body: impl Into<Body>) -> String {
         let response = self.post(id, path, body).await;
         assert_eq!(response.status, 200, "{}", response.text());
@@ -217,7 +218,7 @@ impl Api {
         self.query_at(id, "/query", body).await
     }
 
-    /// Posts a query to a path.
+    /// Like [`Self::query`], but posts to `path`.
     pub async fn query_at(&self, id: u64, path: &str, body: &Value) -> Value {
         let response = self.post(id, path, body.to_string()).await;
         assert_eq!(response.status, 200, "{body}: {}", response.text());
@@ -231,8 +232,8 @@ fn client(trust: &Trust, address: Option<IpAddr>) -> Client {
         .local_address(address)
         .timeout(TIMEOUT)
         .no_proxy()
-        // A stopping node closes its idle connections, and a request sent on one at that moment
-        // would have an unknown outcome. To avoid that race, the client drops them first.
+        // Drop idle connections early. A node closes them when it shuts down, and a request sent at
+        // that moment would have an unknown outcome.
         .pool_idle_timeout(IDLE_TIMEOUT)
         // Automatic retries would hide failed requests from the tests.
         .retry(reqwest::retry::never());
@@ -297,8 +298,8 @@ impl Response {
         detail.to_owned()
     }
 
-    /// Asserts that this is, byte for byte, the response to a check that was allowed under `limit`, with `remaining`
-    /// left. Returns the `resetTime`.
+    /// Asserts that the check was allowed, and that the response reports `limit` and `remaining`.
+    /// Compares the body byte for byte. Returns the `resetTime`.
     pub fn assert_allowed(&self, limit: u64, remaining: u64) -> u64 {
         let text = self.text();
         assert_eq!(self.status, 200, "{text}");
@@ -311,8 +312,9 @@ impl Response {
         reset_ms
     }
 
-    /// Asserts that this is, byte for byte, the denial of a check with an inline `config` of `limit` requests. Returns
-    /// the `resetTime` and the seconds to wait.
+    /// Asserts that the check was denied, and that the response reports `limit`. Compares the body
+    /// byte for byte. Returns the `resetTime` and the seconds to wait. Use this for checks that
+    /// send their own `config`.
     pub fn assert_denied(&self, limit: u64) -> (u64, u64) {
         self.assert_denial(limit, "")
     }
@@ -327,7 +329,8 @@ impl Response {
         reset_ms
     }
 
-    /// Asserts that this is a denial that states no retry time, in any field or header.
+    /// Asserts that the check was denied, and that the response has no retry time in its body or
+    /// headers.
     pub fn assert_denied_permanently(&self) {
         let text = self.text();
         assert_eq!((self.status, self.header("retry-after")), (429, ""), "{text}");

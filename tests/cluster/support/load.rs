@@ -25,8 +25,8 @@ const LIMIT: u64 = 1_000_000_000;
 const WINDOW_MS: u64 = 24 * 60 * 60 * 1000;
 /// Counts the load generators in this process, so that each gets a unique name.
 static LOADS: AtomicU64 = AtomicU64::new(0);
-/// After a failover, a worker returns to its assigned node after this many requests. Otherwise all
-/// workers would end up on the same node, and a failure of that node would stall the whole load.
+/// The number of requests that a worker sends to a fallback node before it tries its assigned node
+/// again. Returning keeps the workers spread over all nodes.
 const FAILOVER_REQUESTS: usize = 100;
 /// How long a worker waits before it switches to the next node.
 const FAILOVER_DELAY: Duration = Duration::from_millis(20);
@@ -65,7 +65,7 @@ pub enum Cause {
     NotConnected,
     /// The connection was closed cleanly before a response arrived.
     Closed,
-    /// The node responded with a problem that has this `code`.
+    /// The node sent an error response with this `code`.
     Problem(String),
     /// Any other transport error, with its message.
     Broken(String),
@@ -85,10 +85,10 @@ pub struct Record {
     /// The name of the load. All checks use it as their `identifier`, so that they contend for one
     /// limiter. All audit entries use it as their `type`.
     name: String,
-    /// For each check, how many requests the limiter had admitted, including this one.
+    /// The rate limit checks. An acknowledged call holds the limiter's count after that check.
     checks: Vec<Call<u64>>,
-    /// For each audit entry, the id that the worker chose, and the call that returned the cluster's
-    /// id for the entry.
+    /// The log requests, each with the id that the worker chose for the entry. An acknowledged
+    /// `Call` holds a second id, which the cluster assigned.
     entries: Vec<(String, Call<String>)>,
     /// The requests that were not acknowledged.
     pub failures: Vec<Failure>,
@@ -135,7 +135,8 @@ impl Load {
         .await;
     }
 
-    /// Stops the load after the requests in flight, and returns its record.
+    /// Stops the workers, waits for their requests in flight, and returns the outcomes of all
+    /// requests.
     pub async fn stop(self) -> Record {
         self.stop.store(true, Ordering::Relaxed);
         let mut merged = Record { name: self.name, ..Record::default() };
@@ -152,7 +153,7 @@ struct Worker {
     api: Api,
     nodes: Vec<u64>,
     number: usize,
-    /// The index in `nodes` of the node that the worker currently uses. It wraps around on use.
+    /// The worker currently sends its requests to `nodes[node_index % nodes.len()]`.
     node_index: usize,
     /// The number of requests left until the worker returns to its assigned node.
     failover_requests_left: usize,
@@ -293,8 +294,9 @@ impl Record {
         assert_linearizable("an entry's id", &entries);
     }
 
-    /// Prepares the record for verifying a backup that was started at `moment`. Requests that were
-    /// acknowledged later may or may not be in the backup, so their outcomes become unknown.
+    /// Marks the outcome of every request acknowledged after `moment` as unknown. Use this to
+    /// verify a backup started at `moment`, because the backup may or may not contain those
+    /// requests.
     pub fn as_of(&mut self, moment: Instant) {
         fn mark_unknown<T>(call: &mut Call<T>, moment: Instant) {
             if call.ended > moment && matches!(call.outcome, Outcome::Acknowledged(_)) {

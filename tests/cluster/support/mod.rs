@@ -37,12 +37,12 @@ pub use wait::wait_until;
 
 use node::Node;
 
-/// The name of every test cluster: object ids are derived from it.
+/// The name that all test clusters share. Object ids are derived from this name.
 pub const CLUSTER: &str = "black-box";
 
-/// The `snapshot_log_bytes` setting of test nodes, which is small to save disk space. At each
-/// start, a node preallocates about twice this size for its write-ahead logs. With the production
-/// default, that would be 145 MiB.
+/// Test nodes use a small `snapshot_log_bytes` to save disk space. At each start, a node
+/// preallocates about twice this size for its write-ahead logs. With the production default, it
+/// would preallocate 145 MiB.
 const SNAPSHOT_LOG_BYTES: &str = "1048576";
 
 /// Returns the environment variable that sets [`SNAPSHOT_LOG_BYTES`], for nodes outside a [`TestCluster`].
@@ -54,7 +54,8 @@ pub fn small_log_variable() -> (&'static str, &'static OsStr) {
 pub struct Setup {
     /// Number of initial members.
     pub nodes: u64,
-    /// Number of additional nodes that are configured and can be added later. Their ids follow those of the members.
+    /// Number of spare nodes. A spare has a configuration, but is not a member until a test adds it. Spares get the
+    /// highest ids.
     pub spares: u64,
     /// Additional lines at the top of each node's configuration. They may override [`SNAPSHOT_LOG_BYTES`].
     pub settings: String,
@@ -93,7 +94,8 @@ fn tls_settings(id: u64) -> String {
     format!("[tls.peers]\nca = \"certs/ca.crt\"\n{pair}[tls.clients]\n{pair}")
 }
 
-/// Creates a CA in `directory`, and certificates for the nodes `1..=nodes`, with `tallykeep certs init`.
+/// Runs `tallykeep certs init` to create a CA and a certificate for each node in `1..=nodes`.
+/// Writes the files to `directory`.
 pub fn make_certificates(directory: &Path, nodes: u64) {
     let directory = directory.to_str().expect("a UTF-8 path");
     let mut arguments: Vec<String> =
@@ -139,8 +141,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Waits until the nodes have announced the keys with which they sign the audit log. These
-    /// announcements are the last Raft writes of the startup, so the cluster is idle afterwards.
+    /// Waits until the nodes have published their signing keys. Startup writes nothing to the Raft log after this step.
     async fn wait_signers(&self) {
         // Poll, because the signing keys become available shortly after the nodes are ready.
         self.api.wait_status(1, "/ledger/tlog/policy", 200).await;
@@ -232,12 +233,12 @@ impl TestCluster {
         self.expected_errors.push(error);
     }
 
-    /// The client for the nodes.
+    /// Returns the HTTP client with which tests send requests to the nodes.
     pub fn api(&self) -> &Api {
         &self.api
     }
 
-    /// The operator's token, for nodes that need tokens.
+    /// The operator's token. The nodes are configured with it only if [`Setup::tokens`] is set.
     pub fn operator(&self) -> &str {
         self.operator.text()
     }
@@ -298,12 +299,13 @@ impl TestCluster {
         self.node(id).start(environment);
     }
 
-    /// Makes a node run `program` from its next start on.
+    /// Replaces a node's binary with `program`. The change takes effect when the node next starts.
     pub fn install(&mut self, id: u64, program: &OsStr) {
         self.node(id).program = program.into();
     }
 
-    /// Starts all nodes except the spares, and waits until they are ready. None may be running.
+    /// Starts all nodes except the spares, and waits until they are ready. Panics if one of them is
+    /// already running.
     pub async fn start_all(&mut self) {
         for id in self.ids() {
             self.restart(id);
@@ -324,8 +326,9 @@ impl TestCluster {
         }
     }
 
-    /// Runs a command against node 1, as the operator if the cluster requires tokens. `line` is split at spaces.
-    /// Returns the exit code, standard output and standard error.
+    /// Runs `tallykeep <line>` against node 1, and returns the exit code, standard output and
+    /// standard error. Splits `line` at spaces. Passes the operator's token if the cluster requires
+    /// tokens.
     pub async fn command(&self, line: &str) -> (Option<i32>, String, String) {
         let arguments: Vec<_> = line.split(' ').chain(["--endpoint", self.api.url(1)]).collect();
         let token = self.api.token().map(|token| ("TALLYKEEP_TOKEN", OsStr::new(token)));
@@ -339,13 +342,13 @@ impl TestCluster {
         stdout
     }
 
-    /// Starts a stopped node, which must exit with code 1 and this error.
+    /// Tries to start a stopped node, and asserts that it prints `message` and exits with code 1.
     pub async fn assert_start_fails(&self, id: u64, message: &str) {
         let config = self.nodes[Self::index(id)].config.as_os_str();
         run(&[OsStr::new("serve"), OsStr::new("--config"), config]).fails(1, message).await;
     }
 
-    /// Adds a running node with `tallykeep members add`, sent to node `at`.
+    /// Adds the running node `id` to the cluster, by running `tallykeep members add` against node `at`.
     pub async fn add_member(&self, id: u64, at: u64) {
         let command = ["members", "add", "--endpoint", self.api.url(at)].map(String::from);
         run(&[&command[..], &self.new_node(id)[..]].concat()).succeeds().await;
@@ -370,7 +373,8 @@ impl TestCluster {
         &self.addresses[Self::index(id)].1
     }
 
-    /// Returns the exit status of a node's process, if it has exited. Call [`Self::kill`] before the next start.
+    /// Returns the exit status of a node's process, if it has exited. Before restarting the node,
+    /// call [`Self::kill`] to clear the old process handle.
     pub fn exit_status(&mut self, id: u64) -> Option<ExitStatus> {
         self.node(id).exit_status()
     }
@@ -405,7 +409,7 @@ impl TestCluster {
         self.dir().join(format!("data{id}"))
     }
 
-    /// Rewrites the configuration of a stopped node.
+    /// Replaces the text `from` with `to` in the configuration file of a stopped node.
     pub fn reconfigure(&mut self, id: u64, from: &str, to: &str) {
         self.node(id).reconfigure(from, to);
     }
@@ -417,21 +421,23 @@ impl TestCluster {
         }
     }
 
-    /// Waits until one node is ready.
+    /// Waits until node `id` is ready. Panics if it exits first.
     pub async fn wait_ready_one(&mut self, id: u64) {
         if let Some(status) = self.wait_ready_or_exited(id).await {
             panic!("node {id} exited with {status} instead of becoming ready");
         }
     }
 
-    /// Waits until node `id` is ready at the HTTP address of node `address_id`.
+    /// Like [`Self::wait_ready_one`], for tests that move node `id` to another node's address. Polls the HTTP address
+    /// that was reserved for node `address_id`.
     pub async fn wait_ready_at(&mut self, id: u64, address_id: u64) {
         if let Some(status) = self.wait_ready_or_exited_at(id, address_id).await {
             panic!("node {id} exited with {status} instead of becoming ready");
         }
     }
 
-    /// Waits until one node is ready, or its process has exited. Returns the exit status if it has exited.
+    /// Waits until node `id` is ready, and returns `None`. If the node exits first, returns its
+    /// exit status.
     pub async fn wait_ready_or_exited(&mut self, id: u64) -> Option<ExitStatus> {
         self.wait_ready_or_exited_at(id, id).await
     }
@@ -450,8 +456,8 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until a node has built a snapshot past index 1,000. A snapshot truncates the Raft log
-    /// to its newest 512 entries, so the start of the log is then gone.
+    /// Waits until a node has truncated its Raft log. A node keeps only the last 512 entries when it takes a snapshot,
+    /// so a snapshot past index 1,000 implies a truncation.
     pub async fn wait_log_truncated(&self, id: u64) {
         let condition = format!("node {id} has built a snapshot and truncated its log");
         wait_until(&condition, async || {
@@ -464,7 +470,7 @@ impl TestCluster {
         .await;
     }
 
-    /// Waits until all active nodes agree on an active leader, and returns its id.
+    /// Waits until all running, unpaused nodes agree that one of them is the leader. Returns the leader's id.
     pub async fn leader(&self) -> u64 {
         let active = self.active();
         wait_until(&format!("the nodes {active:?} agree on a leader among them"), async || {

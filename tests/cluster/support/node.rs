@@ -150,7 +150,8 @@ fn tallykeep() -> Command {
     prepare_command(Path::new(PROGRAM))
 }
 
-/// Returns a command for `program`, without the developer's environment variables that would affect it.
+/// Returns a command for `program`. Removes `TALLYKEEP_*` variables that could leak in from the
+/// developer's shell.
 fn prepare_command(program: &Path) -> Command {
     let mut command = Command::new(program);
     command
@@ -167,13 +168,13 @@ fn prepare_command(program: &Path) -> Command {
     command
 }
 
-/// A process of the binary that runs outside the cluster. It is killed on drop.
+/// A `tallykeep` process that no `TestCluster` manages. It is killed on drop.
 pub struct Process {
     child: Child,
     dir: tempfile::TempDir,
 }
 
-/// Runs the binary with these arguments. It must succeed; returns its standard output.
+/// Runs the binary, asserts that it succeeds, and returns its standard output.
 pub fn run_to_end<S: AsRef<OsStr>>(arguments: &[S]) -> String {
     let output = tallykeep().args(arguments).output().expect("the built binary starts");
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -196,7 +197,7 @@ pub fn run_with<S: AsRef<OsStr>>(arguments: &[S], environment: &[(&str, &OsStr)]
     start(tallykeep().args(arguments).envs(environment.iter().copied()))
 }
 
-/// Starts the binary with a pipe that has no reader as its standard output and its standard error.
+/// Starts the binary, and redirects its standard output and standard error to a broken pipe.
 pub fn run_with_closed_output(arguments: &[&str], environment: &[(&str, &OsStr)]) -> Process {
     let dir = tempfile::tempdir().expect("a directory for temporary files");
     let (reader, closed) = std::io::pipe().expect("a pipe");
@@ -249,7 +250,8 @@ impl Process {
         stdout
     }
 
-    /// Waits until the command has exited with this exit code, and with `message` in its standard error.
+    /// Waits for the command to exit. Asserts that the exit code is `code` and that standard error
+    /// contains `message`.
     pub async fn fails(&mut self, code: i32, message: &str) {
         let (actual_code, _, stderr) = self.output().await;
         assert!(

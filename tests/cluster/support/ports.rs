@@ -10,14 +10,14 @@ use std::ops::Range;
 
 use rand::Rng;
 
-/// This range is below the ephemeral ports of Linux (from 32768) and other systems (from 49152), and above the ports of
-/// `tests/support/installed.sh`.
+/// The ports to choose from. `tests/support/installed.sh` uses lower ports, and ephemeral ports start at 32768 or
+/// higher.
 const RANGE: Range<u16> = 12_000..32_000;
 
 /// Reserved ports of this machine. Dropping this releases them.
 pub struct Ports {
     numbers: Vec<u16>,
-    /// The locks exclude other threads as well as other processes. The kernel releases them even if the test crashes.
+    /// One locked file for each port. The kernel releases the locks even if the test crashes.
     _locks: Vec<File>,
 }
 

@@ -10,8 +10,8 @@ pub struct Shim {
 }
 
 impl Shim {
-    /// Compiles `source`, a path relative to `tests/cluster`. This can rely on `cc`, because
-    /// building the project already requires a C compiler.
+    /// Compiles `source`, a path relative to `tests/cluster`. Assumes that `cc` is installed,
+    /// because building the project already requires a C compiler.
     pub fn compile(source: &str) -> Self {
         let dir = tempfile::tempdir().expect("a directory for temporary files");
         let library = dir.path().join("shim.so");

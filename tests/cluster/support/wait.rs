@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// The deadline is generous enough for a busy machine with two cores, so a timeout indicates a real
-/// failure.
+/// How long [`wait_until`] polls before it panics. A minute is enough even on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// The time between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -37,7 +37,7 @@ ARCHIVE = '[archive]\nurl = "s3://audit-logs/prod"\n'
 
 @pytest.fixture
 def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
-    """Starts MinIO, exports its credentials, and yields a bucket that the test must create."""
+    """Starts MinIO, and yields a handle to a bucket that does not exist yet."""
     address, secret = free_address(), "a-test-secret"
     for name in (
         "AWS_ACCESS_KEY_ID",
@@ -69,7 +69,9 @@ def find_files(bucket, text: str) -> list[str]:
 
 
 def archive(bucket, node: str, days_ago: int, entries: list[dict], batch: int = 10) -> str:
-    """Imports backdated entries, and returns the S3 key of the last entry's archive file."""
+    """Imports `entries` with an old timestamp, and waits until they are archived.
+
+    Returns the S3 key of the file that contains the last entry."""
     at_ms = NOW_MS - days_ago * DAY_MS
     entries = [
         {"id": f"d{days_ago}-{number:06}", "timestamp": at_ms, "type": "t", "action": "a"} | entry
@@ -117,8 +119,8 @@ def test_duckdb_view_of_the_archive_counts_each_audit_entry_once(bucket) -> None
         archive(bucket, node, 4, [{"type": "odd", "details": odd, "\udc00": "\udc00"}])
         key = archive(bucket, node, 3, ENTRIES)
         counted = json.loads(send("POST", f"{node}/count", {"intervalMs": DAY_MS}).content)
-    # Add archive files that the view must not count, such as duplicates of the same entries and
-    # another log whose name resembles a date.
+    # Add three files that must not change the view's counts. The first two duplicate archived
+    # entries. The third belongs to a different audit log with a similar name.
     _, _, incarnation, log, name = key.split("/")
     lines = gzip.decompress(bucket.Object(key).get()["Body"].read()).splitlines(keepends=True)
     for copy, text in [
@@ -161,13 +163,13 @@ def test_redact_command_exits_with_an_error_if_old_s3_versions_may_keep_erased_d
         client.put_object_lock_configuration(Bucket=bucket.name, ObjectLockConfiguration=lock)
     with running_cluster(1, ARCHIVE + '[backups]\nurl = "s3://audit-logs/backups"\n') as cluster:
         node = cluster.endpoints[0]
-        # The file is large enough to need a multipart upload.
+        # In the Object Lock case, also test multipart uploads by making Alice's file large.
         large = [{"details": {"text": os.urandom(40_000).hex()}} for _ in range(300 * is_locked)]
         alice_file = archive(bucket, node, 3, [*large, {"userId": "alice@"}])
         bob_file = archive(bucket, node, 4, [{"userId": "bob@"}])
         expire(node)
-        # Object Lock implies versioning, so this call affects only the unlocked bucket. That case
-        # covers archive files that were written before versioning was enabled.
+        # Enable S3 versioning after the upload, to test the erasure of unversioned files. (A bucket
+        # with Object Lock is versioned from the start.)
         bucket.Versioning().enable()
         for count in 1, 0:
             code, output = run(node, "redact --user alice@ --reason r --yes")

@@ -23,7 +23,7 @@ def test_s3_archive_passes_verification_after_entries_are_redacted_and_expire(
     with running_cluster(3, '[archive]\nurl = "s3://audit/prod"\n') as cluster:
         node = cluster.endpoints[0]
         at_ms = int(time.time() * 1000) - 3 * DAY_MS
-        # Even after compression, the file is large enough to need a multipart upload.
+        # Use enough random data that the compressed archive file needs a multipart upload.
         entries = [
             {
                 "id": f"e{number:03}",

@@ -32,8 +32,8 @@ def test_newest_s3_backup_can_be_restored_after_older_backups_are_pruned(
 
     with running_cluster(3, SETTINGS) as cluster:
         node = cluster.endpoints[0]
-        # Write 10 MB, so that the size assertions below can show that a backup stores its data as
-        # separate S3 objects, and keeps its tar file small.
+        # Log 10 MB of entries. The backup's tar file must stay under 1 MiB, because the entries
+        # belong in separate S3 objects.
         for _ in range(50):
             details = {"text": os.urandom(100_000).hex()}
             send("POST", f"{node}/log", {"type": "t", "action": "a", "details": details})

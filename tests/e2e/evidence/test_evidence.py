@@ -41,9 +41,7 @@ Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Returns a function that runs shell commands from evidence.md against an audit log's URL.
-
-    The fixture also compiles verify.go, and puts it on the PATH as `verify`."""
+    """Compiles verify.go, and returns a function that runs shell commands from evidence.md."""
     tools, installed = tmp_path_factory.mktemp("tools"), Path(sys.executable).parent
     environment = os.environ | {
         "PATH": f"{tools}:{installed}:{os.environ['PATH']}",
@@ -65,7 +63,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
             text=True,
         )
 
-    # The go command vendors the tlog library, so no download is needed.
+    # Go's own source tree includes the tlog library, so no download is needed.
     (tools / "src").mkdir()
     build = f"""
         ln -s "$(go env GOROOT)/src/cmd/vendor/golang.org" src
@@ -125,7 +123,8 @@ def test_documented_verification_commands_accept_a_log_only_from_the_trusted_clu
     result = run(CHECK, tmp_path, f"{cluster.endpoints[0]}/ledger")
     assert result.returncode == 0, result
 
-    # The commands trust only the public keys saved earlier, so another cluster's log is rejected.
+    # Verification must fail for another cluster's log, because that log is signed with different
+    # keys.
     with running_cluster(1) as forger:
         day = f"{forger.endpoints[0]}/do/AUDIT_LOGGER/name/2026-12-21"
         log(day, 1)

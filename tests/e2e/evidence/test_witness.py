@@ -25,7 +25,7 @@ NAME = "witness.example/w1"
 
 
 class Witness:
-    """An aics-witness process, which initially has no log configured."""
+    """Runs aics-witness, a third-party witness server. It starts with no logs registered."""
 
     def __init__(self, folder: Path) -> None:
         self._config = folder / "witness.json"
@@ -56,7 +56,7 @@ def witness(tmp_path: Path) -> Iterator[Witness]:
 
 @pytest.fixture
 def cluster(tmp_path: Path, witness: Witness) -> Iterator[Cluster]:
-    """Configures three nodes with the witness, in the directory `nodes`, without starting them."""
+    """Yields three nodes that are configured to use the witness. The test must start them."""
     (tmp_path / "nodes").mkdir()
     settings = '[ledger]\ninterval = "1s"\n'
     settings += f'[[ledger.witnesses]]\nurl = "{witness.url}"\nkey = "{witness.key}"\n'
@@ -81,9 +81,9 @@ def test_witness_detects_rollback_of_all_three_disks(
         assert send("POST", f"{log}/log", {"type": "t", "action": action}).status == 200
 
     def verify(*kept: str) -> subprocess.CompletedProcess[str]:
-        """Exports the audit log and the cluster's event ledger, and runs `tallykeep verify`.
+        """Exports the cluster's logs, and runs `tallykeep verify` on the exported files.
 
-        `kept` names earlier exports, with which the new exports must be consistent."""
+        `kept` names earlier exports that the verifier should compare with the new ones."""
         (tmp_path / "log.bundle").write_bytes(fetch(f"{log}/tlog/bundle"))
         (tmp_path / "ledger.bundle").write_bytes(fetch(f"{node}/ledger/tlog/bundle"))
         command = [
@@ -123,7 +123,8 @@ def test_witness_detects_rollback_of_all_three_disks(
     # reports a conflict.
     wait_for_outcome(cluster, "conflict")
     append("harmless")
-    # Add different events until the cluster's history is longer than the one the witness signed.
+    # Grow the rolled-back history past the size that the witness signed. The witness must then
+    # detect that the history has forked.
     for number in range(10):
         send("POST", f"{log}{number}/log", {"type": "t", "action": "filler"})
     wait_for("the witness has evidence of the fork", lambda: json.loads(witness.run("evidence")))

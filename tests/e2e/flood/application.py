@@ -30,7 +30,7 @@ LIMIT = {} if CONFIG["policy"] else {"requests": 100, "window_ms": 3_600_000}
 client = (tallykeep.Client if IS_BLOCKING else tallykeep.AsyncClient)(
     CONFIG["endpoints"], token=CONFIG["token"]
 )
-# The flood needs this many threads to keep its rate when responses take seconds.
+# Use many threads, so that slow responses do not reduce the request rate.
 threads = ThreadPoolExecutor(1_000)
 outcomes = {role: collections.Counter() for role in ("attacker", "user", "crowd")}
 memory_bytes = []
@@ -66,8 +66,8 @@ async def flood():
 
 
 async def crowd():
-    # Make the checks sequentially, which is faster than using threads here. The cluster is down in
-    # this scenario, so the client's local fallback decides each check without waiting.
+    # No threads are needed here. The cluster is down in this scenario, so the client decides each
+    # check locally, without blocking.
     for number in range(CONFIG["crowd"]):
         if number in (0, CONFIG["crowd"] // 2):
             measure_memory()

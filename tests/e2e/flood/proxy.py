@@ -13,10 +13,11 @@ class Fault:
 
     # The latency that is added to each request.
     delay_s: float = 0
-    # Requests are served one at a time. Each takes `request_s`, plus `check_s` per check.
+    # These delays simulate a busy server that handles one request at a time. A request with N rate
+    # limit checks takes `request_s + N * check_s` seconds.
     request_s: float = 0
     check_s: float = 0
-    # The status and code of an error, which one in every `error_every` requests receives.
+    # The HTTP status and error code to inject. One in every `error_every` requests fails this way.
     error: tuple[int, str] | None = None
     error_every: int = 1
 

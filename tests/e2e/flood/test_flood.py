@@ -36,7 +36,8 @@ MIB = 1024**2
 
 @dataclass(frozen=True)
 class Scenario:
-    # The cluster to use: "healthy", "two dead", "all dead", or "tokens", where a token may make one request a second.
+    # The cluster to use: "healthy", "two dead", "all dead" or "tokens". The "tokens" cluster limits
+    # the application's API token to one request per second.
     cluster: str = "healthy"
     fault: Fault | None = None
     # Whether checks use a stored policy instead of an inline limit.
@@ -63,17 +64,16 @@ FLOODS = {
     "two nodes dead": Scenario("two dead"),
     "all nodes dead": Scenario("all dead"),
     "overloaded": Scenario(fault=OVERLOADED),
-    # Every second request fails, so the client keeps switching to its local fallback and back.
-    # Switching must not reset the fallback's count.
+    # Half of the requests fail, so the client alternates between the cluster and its local fallback
+    # limiter. The fallback must keep its count throughout.
     "quota full at times": Scenario(fault=Fault(error=(507, "objects_full"), error_every=2)),
     "token over its rate": Scenario("tokens"),
     "policy, nodes queue": Scenario(fault=QUEUE, policy=True),
     "policy, all nodes dead": Scenario("all dead", policy=True),
 }
 SCENARIOS = FLOODS | {"crowd": Scenario("all dead", crowd=True)}
-# The number of distinct identifiers that each client checks in the "crowd" scenario. Half of them
-# already fill the local fallback's table, so memory use must stop growing halfway. The Python
-# clients get fewer identifiers because they are slower.
+# The number of distinct identifiers that each client checks in the "crowd" scenario. Half this
+# number must be enough to fill the client's fallback limiter.
 CROWDS = {"js": 1_000_000, "threads": 250_000, "asyncio": 250_000}
 CLIENTS = {
     "js": lambda config: ["node", "--expose-gc", HERE / "application.mjs", config],
@@ -89,7 +89,7 @@ def tallykeep(*arguments):
 
 
 class Application:
-    """The process of one client in one scenario."""
+    """A child process that runs one scenario with one client library."""
 
     def __init__(self, name, client, folder):
         self.scenario = SCENARIOS[name]
@@ -199,7 +199,7 @@ async def run_all(selected, folder):
 
 @pytest.fixture(scope="module")
 def reports(request, tmp_path_factory):
-    """Runs the applications of all selected tests, and returns their reports by scenario and client."""
+    """Runs the floods of all selected tests. Returns the reports, keyed by (scenario, client)."""
     selected = [
         (item.callspec.params["name"], item.callspec.params["client"])
         for item in request.session.items

@@ -1,4 +1,4 @@
-"""Clients that openapi-generator makes from `/openapi.json` compile, and work with TLS."""
+"""Generates clients from `/openapi.json`, and tests that they compile and work over TLS."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
 
 
 def block(language: str) -> str:
-    """Returns the manual page's only code block in `language`."""
+    """Returns the only `language` code block in generated-clients.md."""
     [text] = code_blocks(PAGE, language)
     return text
 
@@ -61,8 +61,8 @@ def build_go(folder: Path) -> list[list[str]]:
 def build_java(folder: Path) -> list[list[str]]:
     """Builds the manual's Java example and `More.java`, and returns the commands to run them."""
     (folder / "Main.java").write_text(block("java"))
-    # The generated client takes its dependencies from the generator's jar. That jar lacks only the
-    # `Generated` annotation, so define it here.
+    # The generator's jar provides all of the client's dependencies except the `Generated`
+    # annotation, so define that annotation here.
     (folder / "Generated.java").write_text(
         "package javax.annotation;"
         "public @interface Generated { String value(); String date(); String comments(); }"
@@ -117,7 +117,7 @@ def test_generated_client_compiles_and_calls_the_api_over_tls(
     assert (entry["userId"], entry["details"]) == ("alice", {"attempt": 2})
 
     settings["TALLYKEEP_TOKEN"] = (node.folder / "operator.token").read_text().strip()
-    # Go's default transport, which more.go uses, trusts SSL_CERT_FILE.
+    # more.go uses Go's default HTTP transport, so pass the CA certificate in SSL_CERT_FILE.
     output = run(*more, cwd=tmp_path, SSL_CERT_FILE=str(node.ca), **settings)
     assert output.splitlines() == [
         "policy tokens 5000000000 token-bucket",

@@ -33,5 +33,5 @@ def succeeds(*command: str | Path) -> bool:
 
 
 def wait_until(description: str, condition: Callable[[], T]) -> T:
-    """Calls `wait_for` with a timeout that suits Kubernetes. A failed command counts as false."""
+    """Polls `condition` until it returns a true value. Retries if it raises `CommandError`."""
     return wait_for(description, condition, TIMEOUT_S, interval_s=1, retry_on=(CommandError,))

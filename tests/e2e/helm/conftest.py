@@ -27,5 +27,5 @@ def cluster(sandbox: Sandbox) -> None:
 
 @pytest.fixture
 def release(cluster: None) -> Release:
-    """Returns a Helm release that is not installed yet, in an empty Kubernetes namespace."""
+    """Creates an empty Kubernetes namespace, in which the test can install the chart."""
     return Release.create(f"test-{next(numbers)}")

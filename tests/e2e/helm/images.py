@@ -1,4 +1,4 @@
-"""Builds the container images, which each machine imports because there is no registry."""
+"""Builds the container images as tar files, because the test cluster has no registry."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def build_tallykeep(layout: Path, program: str | Path, tag: str, *options: str) 
 
 
 def build_pause(layout: Path) -> Path:
-    """Builds the image of the process that holds a pod's namespaces."""
+    """Builds the pause image. Kubernetes runs it in every pod to keep the namespaces alive."""
     program, layer = Path(shutil.which("catatonit")), layout.with_name("layer.tar")
     run("tar", "-C", program.parent, "-cf", layer, program.name)
     image = f"--image={layout}:{PAUSE}"

@@ -19,8 +19,8 @@ from uuid import uuid4
 
 LIMIT = {"requests": 10**9, "windowMs": 30 * 24 * 60 * 60 * 1000}
 
-# Each pair is (reuses its connection, seconds between requests). Many clients have long pauses, so
-# that every node has idle connections when it stops.
+# One (keeps_connection, pause_s) pair per client. Many clients pause for a long time between
+# requests, so that every node has idle connections when it stops.
 CLIENTS = [(False, 0.01)] * 3 + [(True, 0.01)] * 6 + [(True, 1 + n / 2) for n in range(24)]
 
 
@@ -31,8 +31,7 @@ def assert_no_request_fails(host: str, ca: Path, token: str) -> Iterator[None]:
     failures: list[str] = []
 
     def send_checks(keeps_connection: bool, pause_s: float) -> int:
-        # Use a plain connection, because a pool would silently reconnect. This way, a request fails
-        # whenever a node closes the connection without notice.
+        # Do not use a connection pool, because it would hide dropped connections by reconnecting.
         connection = HTTPSConnection(host, 7001, context=trust, timeout=60)
         body = json.dumps({"type": "load", "identifier": str(uuid4()), "config": LIMIT})
         sent, remaining = 0, LIMIT["requests"]

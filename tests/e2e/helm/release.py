@@ -34,12 +34,12 @@ class Release:
         return run("kubectl", "--namespace", self.namespace, *arguments, stdin=stdin)
 
     def helm(self, command: str, values: dict[str, Any], *options: str) -> str:
-        """Runs `helm install`, `upgrade` or `template`, with `values` as a file."""
+        """Runs `helm <command>` on the chart, and passes `values` on standard input."""
         arguments = ("tallykeep", CHART, "--namespace", self.namespace, "--values=-", *options)
         return run("helm", command, *arguments, stdin=json.dumps(values).encode())
 
     def apply_strictly(self, values: dict[str, Any]) -> None:
-        """Has the API server validate the manifests, without storing them."""
+        """Validates the chart's manifests with a server-side dry run of `kubectl apply`."""
         options = ("--dry-run=server", "--validate=strict", "--warnings-as-errors")
         self.kubectl("apply", *options, "-f-", stdin=self.helm("template", values).encode())
 
@@ -50,7 +50,7 @@ class Release:
         return json.loads(self.kubectl("get", *what, "--output=json"))
 
     def ready_pods(self) -> list[str]:
-        """Returns the names of the pods that are ready, and are not being deleted."""
+        """Returns the names of the ready pods, excluding any that are being deleted."""
         return [
             pod["metadata"]["name"]
             for pod in self.get("pods")["items"]

@@ -16,7 +16,8 @@ from commands import run, wait_until
 # The only address of the sandbox, besides loopback. Pods reach it too.
 ADDRESS = "10.0.0.1"
 
-# The kubelet requires these values. They are faked with plain files, so the host is unchanged.
+# The kubelet requires these sysctl values. The sandbox fakes them with plain files, to avoid
+# changing the host's settings.
 FAKE_SYSCTLS = {
     "kernel/keys/root_maxbytes": 25_000_000,
     "kernel/keys/root_maxkeys": 1_000_000,
@@ -30,8 +31,8 @@ FAKE_SYSCTLS = {
 class Sandbox:
     """The isolated environment in which the servers run.
 
-    `state` is a tmpfs directory for their files. `logs` is a directory with each server's output,
-    which is kept after the tests."""
+    The servers keep their files in `state`, a tmpfs directory. Their output goes to the directory
+    `logs`, and is kept after the tests."""
 
     def __init__(self, folder: Path) -> None:
         is_isolated = os.getppid() == 1 and len(run("ip", "-o", "addr").splitlines()) == 0
@@ -44,7 +45,7 @@ class Sandbox:
         self._protect_sysctls()
         protect_cgroups()
         self._create_network()
-        # With this option, runc does without cgroups if it cannot create them.
+        # Wrap runc to add `--rootless=true`, so that it tolerates the read-only cgroups.
         self.runc = self.write(
             "runc", f'#!/bin/sh\nexec {shutil.which("runc")} --rootless=true "$@"\n'
         )
@@ -58,12 +59,14 @@ class Sandbox:
         return file
 
     def start(self, name: str, *command: str | Path) -> subprocess.Popen[bytes]:
-        """Starts a server in the `state` directory. The kernel kills it when pytest exits."""
+        """Starts a server in the `state` directory. The server is killed when pytest exits."""
         with open(self.logs / f"{name}.log", "w") as log:
             return subprocess.Popen(command, cwd=self.state, stdout=log, stderr=log)
 
     def hold_mounts(self, name: str, *folders: str) -> list[str]:
-        """Creates a mount namespace in which `folders` are empty. Returns a command that enters it."""
+        """Creates a mount namespace, and mounts an empty tmpfs on each of `folders`.
+
+        Returns a command prefix that runs a program in the namespace."""
         holder = self.start(name, "unshare", "--mount", "sleep", "infinity")
         wait_until(
             "the namespace exists",
@@ -84,8 +87,8 @@ class Sandbox:
             run("mount", "--bind", self.write(f"sysctl/{name}", f"{value}\n"), f"/proc/sys/{name}")
 
     def _create_network(self) -> None:
-        # Add a default route to a nonexistent gateway. The kernel needs some route to a Kubernetes
-        # Service's address before kube-proxy's rules can redirect the packets to a pod.
+        # Kubernetes Service addresses are unreachable without a default route. The route's gateway
+        # need not exist, because kube-proxy's rules redirect the packets to a pod.
         commands = f"""link set lo up
             link add eth0 up type veth peer name eth1
             link set eth1 up

@@ -1,4 +1,4 @@
-"""Tests the chart's values and manifests. test_manual.py runs its pods."""
+"""Tests the chart's values and manifests. For tests with running pods, see test_manual.py."""
 
 from __future__ import annotations
 

@@ -21,8 +21,8 @@ from tallykeep_testing import ROOT
 
 COMPOSE = "docker compose -f cluster/docker/compose.yaml"
 
-# This wrapper removes the cgroup that Docker requests, because runc cannot create it in the
-# sandbox.
+# A wrapper for runc that removes the cgroup settings from a container's configuration. Cgroups
+# cannot be created in the sandbox.
 RUNTIME = """#!/usr/bin/env python3
 import json, os, pathlib, sys
 if "--bundle" in sys.argv:
@@ -67,8 +67,8 @@ def create_base_images(folder: Path) -> None:
         run("tar", "--append", "--dereference", "-f", root, library)
     run("docker", "import", root, "minimal")
     os.remove(root)
-    # Let the Dockerfile's apt-get commands succeed offline. The runtime image already has the
-    # required packages, so remove its package sources. In the builder, make apt-get a no-op.
+    # Create stand-ins for the Dockerfile's two base images. Each `change` lets apt-get succeed
+    # without a network.
     for name, change in [
         (base, "rm /etc/apt/sources.list"),
         (builder, "ln -sf /bin/true /usr/bin/apt-get"),
@@ -90,12 +90,12 @@ def test_docker_image_builds_and_compose_runs_a_cluster(tmp_path: Path) -> None:
     create_base_images(tmp_path)
     replace_compiler(tmp_path)
 
-    # Skip the image that scripts/package.sh builds, because test_manual.py tests it.
+    # Omit the command `scripts/package.sh image`, which test_manual.py already covers.
     page.run("docker build", {"scripts/package.sh image": ""})
     (image,) = re.findall(r"-t (\S+)", page.find("docker build"))
     assert run("docker", "run", "--rm", image, "--version") == run(TALLYKEEP, "--version")
 
-    # The command returns when all health checks have passed.
+    # The documented command uses `--wait`, so it returns only when all containers are healthy.
     assert "Pulling" not in page.run("docker compose")
     assert "can lose a node" in page.shell("tallykeep status")
     page.shell("tallykeep policy put login 5/1m --endpoint http://127.0.0.1:7001")

@@ -53,16 +53,15 @@ def test_every_command_in_the_kubernetes_guide_succeeds(sandbox: Sandbox, tmp_pa
 
 
 def test_kubernetes_guide_never_waits_for_pod_deletion(tmp_path: Path) -> None:
-    """A pod is recreated with the same name, so kubectl may miss the deletion and wait forever."""
+    """A waiting `kubectl delete` can hang, because the pod is recreated with the same name."""
     commands = "\n".join(Page("docs/operations/kubernetes.md", tmp_path).commands)
     deletions = re.findall(r"kubectl delete .*\bpod.*", commands)
     assert deletions and all("--wait=false" in command for command in deletions)
 
 
 def call(page: Page, command: str) -> str:
-    """Runs a command of tallykeep through the Service, with the operator's token."""
-    # Wait for the Service first, because kube-proxy routes to a pod only some time after it is
-    # ready.
+    """Runs `tallykeep <command>` against the Kubernetes Service, with the operator's token."""
+    # Wait until the Service responds. There is a delay before kube-proxy routes to a ready pod.
     connection = (f"--endpoint=https://{SERVICE}:7001", f"--ca={page.folder}/certs/ca.crt")
     run(TALLYKEEP, "status", "--wait-ready=5m", *connection)
     token = f"--token-file={page.folder}/operator.token"
@@ -110,7 +109,7 @@ def install(page: Page) -> None:
 
 
 def drill_with_scheduled_backups(page: Page) -> None:
-    """Restores a throwaway cluster from the scheduled backups that `install` has downloaded."""
+    """Restores a scheduled backup into a throwaway cluster."""
     page.run("tallykeep restore --check", {"backup.tar": "backups"})
     page.run("kubectl create namespace drill", {"backup.tar": "backups"})
     delete_drill(page)
@@ -150,7 +149,8 @@ def lose_one_volume(page: Page) -> None:
     cached = socket.gethostbyname(name)
     page.run("kubectl delete pvc/data-tallykeep-2")
     wait_for_rollout()
-    # The old address still reaches the node, so its peers need not wait for DNS caches to expire.
+    # The recreated node must be reachable at its old IP address, because its peers may still have
+    # that address in their DNS caches.
     socket.create_connection((cached, 7101), timeout=60).close()
     page.run("tallykeep status --token-file")
     assert "second" in page.shell(
@@ -174,7 +174,7 @@ def back_up_to_a_bucket(page: Page, sandbox: Sandbox) -> None:
 
 
 def drill(page: Page) -> None:
-    """Restores a throwaway cluster, which must not inherit production's backup bucket."""
+    """Restores a backup into a throwaway cluster, and checks that backups are disabled there."""
     call(page, "policy put third 5/1m")
     page.run("tallykeep backup")
     wait_until(
@@ -228,8 +228,7 @@ def lose_two_volumes(page: Page) -> None:
 def salvage(page: Page) -> None:
     page.run("tallykeep salvage")
     assert "salvage-me" in page.shell("cat salvaged-3/*")
-    # Also run `salvage` inside a pod, as an operator would for a quarantined data directory. It
-    # must work even though the pod's root file system is read-only.
+    # `salvage` must also work inside a pod, where the root file system is read-only.
     inside, volume = "kubectl exec -i tallykeep-1 --", "/var/lib/tallykeep"
     page.shell(f"tar -cf - tallykeep-3 | {inside} tar -xf - -C {volume}")
     command = f"tallykeep salvage {volume}/tallykeep-3/data {volume}/salvaged"

@@ -36,7 +36,7 @@ def install_host(test, number):
 
 
 class Application:
-    """An HTTPS client that retries each request on the next node, with an idempotency key.
+    """An HTTPS client that retries a failed request on the next node, with an idempotency key.
 
     It opens a new connection for each request, so that it notices any expired certificate."""
 
@@ -131,7 +131,8 @@ class Install(unittest.TestCase):
         load.start()
         load.wait_for_progress()
 
-        # Let the first certificates expire, so that the new node must accept renewed ones.
+        # Wait until the original certificates expire, to test that a node can still join after the
+        # cluster has renewed them.
         wait_until(
             "the first certificates have expired",
             lambda: time.monotonic() > started_s + LIFETIME_S + 1,

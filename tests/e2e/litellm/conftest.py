@@ -87,7 +87,7 @@ def proxy(
     environment = os.environ | {
         "TALLYKEEP_URL": run_command(node, "tokens create"),
         "LITELLM_LOCAL_MODEL_COST_MAP": "True",
-        # Point LiteLLM's pass-through routes, which ignore the model list, at the fake provider.
+        # LiteLLM's pass-through routes ignore the model list. Send them to the fake provider too.
         **{f"{name}_API_BASE": base for name in ("OPENAI", "ANTHROPIC", "GEMINI")},
         **{f"{name}_API_KEY": "none" for name in ("OPENAI", "ANTHROPIC", "GEMINI")},
     }

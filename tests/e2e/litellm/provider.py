@@ -23,7 +23,7 @@ Responses = tuple[Json, list[Json]]
 
 
 def chat(body: Json) -> Responses:
-    """Returns the non-streaming response, and the events of the streaming one."""
+    """Returns a chat completion in two forms: as one response, and as a list of stream events."""
 
     def choice(text: str, end: str | None) -> Json:
         message = {"role": "assistant", "content": text}
@@ -127,7 +127,7 @@ class Provider(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.calls: list[str] = []
         self.is_closed = threading.Event()
-        # Ends the streams that are `endless`.
+        # Set this event to end the streams whose prompt contains `endless`.
         self.stop_streams = threading.Event()
 
 

@@ -23,7 +23,7 @@ from tallykeep_testing.installed import InstalledCluster
 from tallykeep_testing.readme import run_command
 from tallykeep_testing.wait import wait_for
 
-# The token limit of the README's policy.
+# The LLM token limit of the example policy in clients/python/README.md.
 BUDGET = 4_000
 # The maximum number of output tokens that each call requests. A call reserves this amount plus the
 # tokens of its prompt, so the reservation for a short prompt falls within `RESERVED`.
@@ -34,7 +34,7 @@ CHAT = "/v1/chat/completions"
 
 
 def request(route: str, text: str = "hi", is_stream: bool = False) -> tuple[str, Json]:
-    """Returns the path and the body for a route, such as `messages gpt`."""
+    """Returns a request's path and body. `route` has the form "<api> <model>"."""
     api, model = route.split()
     chat = {"messages": [{"role": "user", "content": text}], "max_tokens": OUTPUT_TOKENS_MAX}
     responses = {"input": text, "max_output_tokens": OUTPUT_TOKENS_MAX}
@@ -103,7 +103,7 @@ class Caller:
         return connect(f"ws://{self._proxy}{path}", additional_headers=headers, proxy=None)
 
     def read_counts(self) -> dict[str, int]:
-        """Returns the count of each limit, by name."""
+        """Returns a map from each limit's name to the amount that this caller has used."""
         peek = {"identifier": self.identifier, "type": "llm", "cost": 0}
         token = urlsplit(self._node.url).username
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
@@ -113,12 +113,12 @@ class Caller:
         return {limit["name"]: limit["limit"] - limit["remaining"] for limit in limits}
 
     def read_usage(self) -> tuple[int, int]:
-        """Returns the numbers of counted tokens and of occupied concurrency slots."""
+        """Returns this caller's current usage as (LLM tokens, concurrency slots)."""
         counts = self.read_counts()
         return counts["tokens"], counts["slots"]
 
     def wait_for_settlement(self) -> int:
-        """Waits until all reservations are settled, and returns the counted tokens."""
+        """Waits until no reservation is open, and returns the total number of tokens charged."""
         wait_for("no slot is held", lambda: self.read_usage()[1] == 0, timeout_s=60)
         return self.read_usage()[0]
 
@@ -146,7 +146,7 @@ def test_model_call_is_charged_the_token_usage_that_the_provider_returns(
 ) -> None:
     path, body = request(route, is_stream=is_stream)
     assert caller.post(path, body | extra) == 200
-    # A pass-through OpenAI stream reports no usage, so the reserved amount is charged.
+    # A stream on the `/openai` route reports no token usage, so its whole reservation is charged.
     assert caller.wait_for_settlement() in (
         RESERVED if route.startswith("/openai") and is_stream else [TOKENS]
     )
@@ -179,8 +179,8 @@ def test_broken_stream_is_charged_and_frees_its_concurrency_slot(
     caller: Caller, route: str
 ) -> None:
     caller.post(*request(route, "break", is_stream=True))
-    # A broken stream is normally charged its whole reservation. On the routes in `ENDING_EARLY`,
-    # LiteLLM treats the stream as complete, so only the partial usage is charged.
+    # On the `ENDING_EARLY` routes, LiteLLM treats a broken stream as complete, so the caller pays
+    # only for the tokens used. On all other routes, the caller pays for all reserved tokens.
     assert caller.wait_for_settlement() in (range(1, TOKENS) if route in ENDING_EARLY else RESERVED)
 
 
@@ -197,8 +197,8 @@ def test_disconnecting_from_a_stream_frees_its_concurrency_slot(
     assert (reserved in RESERVED, slots) == (True, 1)
     if route in ("responses gpt", "responses own"):
         provider.stop_streams.set()  # LiteLLM keeps reading after a disconnect.
-    # After a disconnection, the whole reservation is normally charged. On the Anthropic and Gemini
-    # pass-through routes, LiteLLM reports the usage so far, so that amount is charged instead.
+    # On the `/anthropic` and `/gemini` routes, the caller pays only for the tokens used before the
+    # disconnect. On all other routes, the caller pays for all reserved tokens.
     assert caller.wait_for_settlement() in (
         range(1, BUDGET) if route in PASS_THROUGH[1:] else [reserved]
     )
@@ -301,7 +301,8 @@ def test_each_timed_out_model_attempt_is_charged(
     assert caller.post(path, body | {"timeout": 1} | extra) == 408
     attempts = caller.wait_for_settlement() // OUTPUT_TOKENS_MAX
     assert 1 <= attempts <= 3
-    # The provider may see fewer calls, because an attempt can time out before reaching it.
+    # The provider may count fewer calls than `attempts`, because an attempt can time out before it
+    # arrives.
     assert len(provider.calls) <= attempts
 
 

@@ -39,11 +39,12 @@ BEYOND_SCHEMAS = {
     "clock_differs",
     # This error depends on which legal holds are active.
     "legal_hold_exists",
-    # Joining always fails, because the test cluster has no CA and no tokens.
+    # A request to join the test cluster always fails, because the cluster has no CA or API tokens.
     "cannot_join",
 }
 
-# Substrings of error messages about field combinations or values that JSON Schema cannot validate.
+# Some validation rules cannot be expressed in JSON Schema. These substrings identify their error
+# messages.
 BEYOND_SCHEMAS_TEXTS = (
     "there is no such audit log",
     "only a join token",
@@ -99,7 +100,8 @@ BEYOND_SCHEMAS_TEXTS = (
     "no descriptor of Envoy",
 )
 
-# Prefixes of error messages about unknown bindings, or about conflicting fields of a token.
+# Creating an API token fails if the request names an unknown binding or has conflicting fields.
+# These prefixes identify the error messages.
 TOKEN_TEXTS = ("the scope ", "there is no binding", "the bindings ", "a prefix", "a token with")
 
 
@@ -140,18 +142,17 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
         return any(isinstance(value, float) and value.is_integer() for value in sent)
     is_unknown_field = detail.startswith("unknown field")
     if is_unknown_field and any(part in detail for part in ("limits.", "checks.", "config.")):
-        # Several routes share the schemas of limits and checks. These schemas permit unknown
-        # fields, because /check ignores them. The other routes correctly reject such fields.
+        # Some routes reject unknown fields in these objects. The schemas still permit unknown
+        # fields, because they are shared with the more lenient /check route.
         return True
     if is_unknown_field and case.path.endswith(("/check", "/reset", "/check/batch")):
-        # These routes ignore unknown fields only if the body has a `config`, so a rejection is
-        # expected without one.
+        # These routes are expected to reject unknown fields if the body has no `config`.
         return case.body.get("config") is None
     if any(text in detail for text in BEYOND_SCHEMAS_TEXTS):
         return True
     if "control characters" in detail:
-        # The server rejects U+0080 to U+009F, but the schema permits them, because no portable
-        # regular expression excludes them.
+        # The server rejects the control characters U+0080 to U+009F. The schema cannot forbid them
+        # with a portable regular expression.
         keys = [key for value in sent if isinstance(value, dict) for key in value]
         texts = [*sent, *keys, unquote(case.formatted_path)]
         return any(isinstance(text, str) and re.search("[\x80-\x9f]", text) for text in texts)
@@ -164,7 +165,7 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
 
 @schemathesis.check
 def valid_request_is_accepted(ctx: Any, response: Any, case: Any) -> None:
-    """A request that matches its schema must succeed, unless it breaks a rule outside the schema."""
+    """Fails if the server rejects a schema-valid request for an unexpected reason."""
     if case.meta is None or not case.meta.generation.mode.is_positive:
         return
     if response.status_code < 400 or response.status_code in (405, 429):
@@ -182,11 +183,12 @@ def invalid_batch_or_item_is_rejected(ctx: Any, response: Any, case: Any) -> Non
     if case.meta is None or not case.meta.generation.mode.is_negative or case.method != "POST":
         return
     if not response.request.headers.get("Content-Type", "").startswith("application/json"):
-        # The content type was the invalid part, but the server accepts any content type.
+        # schemathesis sent a wrong content type on purpose. Success is expected, because the server
+        # accepts any content type.
         return
     if any(value in ([], {}, None) for value in (case.query or {}).values()):
-        # An empty parameter violates the schema but is never sent, so the server has nothing to
-        # reject.
+        # An empty query parameter violates the schema. However, the HTTP client omits it from the
+        # URL, so the server receives a valid request.
         return
     body = response.json()
     # Skip responses without per-item results. The server omits them if the request body was a JSON

@@ -55,9 +55,10 @@ def test_every_node_serves_the_same_openapi_document(cluster: Cluster, document:
 
 
 def without_mappings(document: Any) -> Any:
-    """Returns a copy of the OpenAPI document without the field-mapping parameters of `/log`.
+    """Removes all query parameters except `binding` from the log routes. Returns a copy.
 
-    These query parameters change which request bodies are valid, which a schema cannot express."""
+    The removed parameters change the format of the request body in ways that OpenAPI cannot
+    describe."""
     document = json.loads(json.dumps(document))
     for path, item in document["paths"].items():
         if path.endswith(("/log", "/log/batch")):
@@ -74,7 +75,8 @@ def test_responses_conform_to_the_openapi_document(
 ) -> None:
     report = tmp_path / "report.xml"
     schemathesis = Path(sys.executable).with_name("schemathesis")
-    # Use a file, because schemathesis skips the route from which it loads the document.
+    # Pass the document as a file, because schemathesis skips the route from which it downloaded the
+    # document.
     document_file = tmp_path / "openapi.json"
     document_file.write_text(json.dumps(without_mappings(document)))
     run = [schemathesis, "--config-file", HERE / "schemathesis.toml", "run", document_file]

@@ -15,7 +15,8 @@ folder=$(mktemp -d)
 pid=
 trap '[ -z "$pid" ] || kill "$pid"; wait; rm -rf "$folder"' EXIT
 
-# Starts a node of the package $1 with the command $2…, sends it a check, and stops it.
+# Starts a node, sends it a rate limit check, and stops it. $1 is the package's name for messages. The remaining
+# arguments are the command that starts the node.
 assert_serves_check() {
   local port response
   # Find a free HTTP port below the ephemeral range. The node also listens for peers on that port plus 100.

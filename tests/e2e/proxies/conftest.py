@@ -55,13 +55,13 @@ def application() -> Iterator[str]:
 
 @pytest.fixture
 def client() -> Callable[..., Response]:
-    """Sends requests from a unique source address, so that each test has its own limit."""
+    """Returns `send_request` with a unique source IP, so each test has its own rate limit."""
     return partial(send_request, source=next(SOURCES))
 
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[Cluster]:
-    """Three nodes without TLS and tokens, separate from the cluster that the proxies use."""
+    """Yields a three-node cluster without TLS or API tokens."""
     with running_cluster(3) as cluster:
         yield cluster
 

@@ -51,10 +51,10 @@ class Example:
 
     commands: Sequence[Sequence[str]]
     port: int
-    # The body of a 429.
+    # The body of the proxy's 429 response.
     denial_body: bytes
-    # Whether the proxy allows requests while no node responds. `change` is an (old, new) text
-    # replacement in the proxy's configuration that inverts this behaviour.
+    # `fails_open` is true if the proxy allows requests while the cluster is down. To get the
+    # opposite behaviour, a test replaces `change[0]` with `change[1]` in the configuration.
     fails_open: bool
     change: tuple[str, str]
     # The `type` field of the rate limit checks that the proxy sends.
@@ -149,7 +149,7 @@ class Setup:
     application: str
 
     def fill_in(self, text: str) -> str:
-        """Puts the CA, the token and the nodes into a file's text."""
+        """Replaces the placeholders in `text` with the real CA path, token and node addresses."""
         for id, node in enumerate(self.nodes, 1):
             host, port = node.split(":")
             text = re.sub(rf"10\.0\.0\.{id}(\D+)7001", rf"{host}\g<1>{port}", text)
@@ -163,15 +163,17 @@ class Proxy:
 
     example: Example
     address: str
-    # The address of the proxy's internal listener that converts authorization subrequests into
-    # tallykeep checks. It has port 8079 in the example configurations.
+    # The address of the proxy's internal endpoint that forwards rate limit checks to tallykeep
+    # (port 8079 in the examples).
     adapter: str
     log: Path
 
 
 @contextmanager
 def running(example: Example, setup: Setup, *changes: tuple[str, str]) -> Iterator[Proxy]:
-    """Runs a proxy on free ports. Each change is a regular expression and its replacement."""
+    """Runs a proxy on free ports, after applying `changes` to its example configuration.
+
+    Each change is a regular expression and its replacement."""
     if NGINX in example.commands and not NGINX[0]:
         pytest.skip("nginx is not installed (Debian: nginx)")
     front, other_front, adapter = (f"127.0.0.1:{port}" for port in free_ports(3))

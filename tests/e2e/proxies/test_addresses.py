@@ -12,9 +12,9 @@ import pytest
 from examples import EXAMPLES, Response, Setup, running, send_request
 from tallykeep_testing.installed import InstalledCluster
 
-# Loopback has only one IPv6 address, so the tests simulate other clients with X-Forwarded-For. The
-# proxy under test trusts that header in requests from this address, as if they came from a load
-# balancer (docs/guide/proxies.md).
+# The address of a simulated load balancer. The proxy trusts X-Forwarded-For in requests from this
+# address (docs/guide/proxies.md). The tests use that header to simulate IPv6 clients, because
+# loopback has only one IPv6 address.
 OUTER = "127.0.2.1"
 CADDY_SERVERS = f"servers {{\ntrusted_proxies static {OUTER}\ntrusted_proxies_strict\n}}"
 BEHIND_OUTER = {
@@ -55,7 +55,7 @@ def test_proxy_counts_an_ipv6_network_as_one_client(
             address, headers={"X-Forwarded-For": f"9.9.9.9, {client}"}, source=OUTER
         ).status
 
-    # Try zero groups in every position, to cover every placement of `::`.
+    # IPv6 notation shortens a run of zeros to `::`. Vary where the zeros are, to test each form.
     for rest in product(["0", "db8"], repeat=3):
         network = ":".join(["2a00", *rest])
         hosts = [":".join(groups) for groups in product(["0", "f"], repeat=4)]

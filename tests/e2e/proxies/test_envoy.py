@@ -1,4 +1,4 @@
-"""Tests the gRPC rate limit services of Envoy and Kuadrant, over TLS and with a token."""
+"""Tests the gRPC rate limit APIs that nodes offer to Envoy and Kuadrant, with TLS and a token."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 
 from examples import Setup
 
-# grpcio-tools looks for the files in sys.path, where pytest has put this folder.
+# grpcio-tools searches sys.path for the .proto files. pytest adds this directory to sys.path.
 RLS, ENVOY = grpc.protos_and_services("ratelimit.proto")
 KUADRANT, KUADRANT_SERVICE = grpc.protos_and_services("kuadrant.proto")
 OK, OVER = RLS.RateLimitResponse.OK, RLS.RateLimitResponse.OVER_LIMIT
 
 
 def descriptor(*entries: tuple[str, str], **more: Any) -> Any:
-    """Returns a descriptor with these keys and values."""
+    """Builds an Envoy descriptor: a list of key-value pairs that selects a rate limit."""
     pairs = [{"key": key, "value": value} for key, value in entries]
     return RLS.RateLimitDescriptor(entries=pairs, **more)
 
@@ -79,8 +79,8 @@ def test_envoy_hits_addend_field_can_charge_read_or_refund_a_limit(channel: grpc
     assert remaining(None, hits=9) == (OK, 90)
     assert remaining(60) == (OK, 30)
     assert remaining(0) == (OK, 30)
-    # An explicit cost is counted even over the limit, because Envoy may send it after serving the
-    # request.
+    # The full cost of 31 is charged even though it exceeds the limit, because Envoy may already
+    # have served the request.
     assert remaining(31) == (OVER, 0)
     assert remaining(0) == (OVER, 0)
     assert remaining(51, is_refund=True) == (OK, 50)

@@ -32,7 +32,8 @@ def test_proxy_enforces_the_limit_per_client_address(proxy: Proxy, client: Clien
     response = client(address, "/forbidden")
     assert (response.status, response.body) == (403, b"application:")
     for left in reversed(range(example.limit - 1)):
-        # The proxy must ignore these headers, or a client could replay a decision or forge its address.
+        # The proxy must ignore these headers. Otherwise a client could evade the limit by reusing
+        # an idempotency key or by forging its address.
         headers = {"Idempotency-Key": '"again"', "X-Forwarded-For": f"10.0.0.{left}"}
         headers["X-Request-Id"] = "00000000-0000-4000-8000-000000000000"
         response = client(address, method="POST", headers=headers, body=b"hello")

@@ -1,4 +1,4 @@
-"""Tests each proxy with a wrong configuration, with one bad node, and without nodes."""
+"""Tests each proxy when it is misconfigured, when one node fails, and when all nodes are down."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ WITHOUT_TLS = [
     (r"\ttls_.*", ""),
     (r" {6}transport_socket:\n( {8}.*\n)+", ""),
 ]
-# What nginx, Caddy and Envoy log for each mistake.
+# Maps each configuration mistake to the errors that nginx, Caddy and Envoy log, in that order.
 CAUSES = {
     "plain": ("status 400", "status 400", "protocol_error"),
     "token": ("status 401", "status 401", "Unauthenticated"),
@@ -112,7 +112,7 @@ def test_proxy_logs_the_cause_of_a_configuration_error(
 def relays(
     installed: InstalledCluster, setup: Setup, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[str, str, Path]]:
-    """Runs the two relays of `RELAYS`, and yields their addresses and their access log's path."""
+    """Runs Caddy with `RELAYS`. Yields (good relay's address, bad relay's address, log path)."""
     folder = tmp_path_factory.mktemp("relays")
     create_certificate(folder, "-CA", installed.ca, "-CAkey", installed.folder / "1/etc/ca.key")
     good, bad = free_ports(2)

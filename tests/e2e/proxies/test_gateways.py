@@ -1,4 +1,4 @@
-"""Tests Envoy's protocol as gateways use it, and the import of Envoy's limit files."""
+"""Tests Envoy's rate limit protocol, and the import of limits from Envoy's YAML files."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ class Domain:
     file: Path
 
     def run(self, *arguments: str, code: int = 0) -> str:
-        """Runs `tallykeep`. In arguments and output, `D/` stands for the domain."""
+        """Runs `tallykeep`. `D/` abbreviates the domain's name in the arguments and the output."""
         words = [one.replace("D/", f"{self.name}/") for one in arguments]
         command = [BINARY, *words, "--endpoint", self.cluster.endpoints[0]]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         assert result.returncode == code, result.stderr
-        # Make a linearizable read on the node that serves the checks, so that it has applied the
-        # change.
+        # Node 2 serves the checks. This linearizable read waits until node 2 has applied the
+        # command's changes.
         assert send("GET", f"{self.cluster.endpoints[1]}/admin/policies", None).status == 200
         return (result.stdout + result.stderr).replace(f"{self.name}/", "D/")
 
@@ -57,7 +57,7 @@ class Domain:
         return self.run("terms", *arguments, code=code)
 
     def load(self, nodes: str, *flags: str, code: int = 0) -> list[str]:
-        """Imports a file with these descriptors."""
+        """Imports the YAML descriptors in `nodes` as policies, and returns the output lines."""
         self.file.write_text(f"domain: {self.name}\ndescriptors: [{nodes}]")
         return self.policy("import", str(self.file), *flags, code=code).splitlines()
 
@@ -114,8 +114,8 @@ def test_grpc_call_with_an_idempotency_key_counts_once(domain: Domain) -> None:
     assert send_twice("charge", user, hits=10) == (OVER, 0)
     assert send_twice("denied", user) == (OVER, 0)
     assert send_twice("refund", refund) == (OK, 5)
-    # A denial is not stored under its idempotency key if it counted nothing, so the retry is
-    # evaluated again.
+    # Retry the denied request, which now succeeds thanks to the refund. The cluster does not replay
+    # the denial, because the first attempt charged nothing.
     assert send_twice("denied", user) == (OK, 4)
     for key, hits, one in [("allowed", 2, user), ("refund", 2, refund)]:
         with pytest.raises(grpc.RpcError, match="FAILED_PRECONDITION"):
@@ -130,7 +130,8 @@ def test_zero_cost_check_of_a_new_identifier_is_denied_when_the_limiter_quota_is
         domain = Domain("d", full, channel, tmp_path / "limits.yaml")
         domain.policy("put", "D/user", "1000/1h")
         first, second = ("user", "a"), ("user", "b")
-        # The quota has room for one more limiter, so both zero-cost checks are allowed.
+        # The cluster has room for only one user's counter. Zero-cost checks create no counters, so
+        # both users are allowed.
         assert [domain.check(with_cost(0, one)).overall_code for one in (first, second)] == [OK, OK]
         for one in (first, second):
             domain.check(with_cost(10, one))
@@ -162,7 +163,7 @@ def test_unusual_envoy_descriptor_cannot_bypass_the_other_limits_of_its_request(
     ]
     for number, more in enumerate(others):
         assert domain.count_allowed(descriptor(("ip", str(number))), *more) == 2, number
-    # A request that is too large to count is denied.
+    # A request is denied if it has too many descriptors or too many bytes.
     assert domain.count_allowed(*[descriptor(("any", str(number))) for number in range(1001)]) == 0
     assert domain.count_allowed(*[descriptor(("unknown", "x" * 60_000))] * 20) == 0
     assert domain.count_allowed() == 6
@@ -184,8 +185,8 @@ def test_denied_envoy_request_gets_the_longest_retry_delay_of_its_exceeded_limit
     assert domain.check(short, with_cost(24, ("bucket", "a"))).overall_code == OK
     assert 3000 < read_retry_after_s(bucket) <= 3600
     assert 3000 < read_retry_after_s(short, bucket) <= 3600
-    # The bucket is empty, and refills one token per hour. An explicit cost is charged even if it is
-    # denied, so a retry must wait for four tokens: two to repay the debt, and two for itself.
+    # The denied request is still charged, so the token bucket drops from 0 to -2. At one token per
+    # hour, it takes four hours to reach the 2 tokens that a retry needs.
     assert 3 * 3600 < read_retry_after_s(with_cost(2, ("bucket", "a"))) <= 4 * 3600
     domain.terms("block", "D/short", "b", "--expires-in", "2h")
     assert 6000 < read_retry_after_s(descriptor(("short", "b"))) <= 7210
@@ -313,7 +314,8 @@ def test_per_customer_limit_overrides_apply_to_envoy_descriptors(
     assert "no descriptor" in domain.terms("override", "D/v1/login", "a", "1h=soft")
 
 
-# Replaces the example's last route, to give each value of a request header its own token budget.
+# An Envoy route that gives each value of the `user` header its own LLM token budget. It replaces
+# the last route of the example configuration.
 BUDGET = """- match: { prefix: "/" }
                           typed_per_filter_config:
                             envoy.filters.http.ratelimit:
@@ -337,8 +339,8 @@ def test_envoy_enforces_token_budgets_for_unusual_header_values(
             headers = {"user": user, "tokens": "600"}
             assert send_request(proxy.address, headers=headers).status == 200
             assert send_request(proxy.address, headers=headers).status == 200
-            # Envoy sends the cost only after the response, so poll with zero-cost requests until it
-            # is counted.
+            # Envoy reports a request's cost only after responding. Poll with zero-cost requests
+            # until the cluster has charged both requests above.
             free = {"user": user, "tokens": "0"}
             wait_for(
                 "the budget is spent",

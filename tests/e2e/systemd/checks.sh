@@ -28,7 +28,7 @@ request() { curl --silent --show-error --fail --max-time 30 "${curl_options[@]}"
 is_ready() { request /readyz; }
 has_the_entry() { request /query -d '{"action":"kept"}' | jq -e '.count == 1'; }
 
-# Whether the unit's journal has the text $1, since the last call of mark_journal.
+# Succeeds if the unit has logged the text $1 since the last call of mark_journal.
 journal_has() { journalctl -u tallykeep --cursor "$cursor" | grep -F -- "$1" >/dev/null; }
 mark_journal() {
   systemd-cat --identifier checks echo "a check begins"
@@ -50,7 +50,7 @@ reload_keeps_the_process() {
   [ "$(unit MainPID)" = "$before" ]
 }
 
-# --- init and join: the unit's node, and one without systemd that stands for another machine --------------------------
+# --- init and join: systemd runs one node, and a plain process simulates a second machine -----------------------------
 
 the_package_installs_and_starts_nothing() {
   dpkg -i /test/tallykeep.deb >/dev/null
@@ -69,7 +69,7 @@ remove_both_nodes() {
 }
 
 init_command_starts_the_systemd_unit() {
-  # The emulated machine is slow.
+  # Use long Raft timeouts, because the emulated machine is slow.
   export TALLYKEEP__RAFT__HEARTBEAT_MS=1000 TALLYKEEP__RAFT__ELECTION_MIN_MS=4000 TALLYKEEP__RAFT__ELECTION_MAX_MS=4900
   env | grep ^TALLYKEEP__ >/etc/default/tallykeep
   tallykeep init --address 127.0.0.1 --nodes 2 >printed
@@ -90,7 +90,7 @@ join_command_starts_the_systemd_unit() {
   unset "${!TALLYKEEP__@}"
 }
 
-# --- one node, with the example of the package ------------------------------------------------------------------------
+# --- one node, with the package's example configuration ---------------------------------------------------------------
 
 node_logs_to_the_journal() {
   export TALLYKEEP_ENDPOINT=http://127.0.0.1:7001
@@ -111,8 +111,8 @@ systemd_restarts_a_killed_node() {
   eventually has_the_entry
 }
 
-# The unit must restart the node even after a clean exit. A reload sends SIGHUP, which kills a node that has not
-# installed its signal handlers yet, and systemd treats that as a clean exit.
+# systemd must restart the node even after a clean exit. This matters because a reload (SIGHUP) can kill a node that is
+# still starting, and systemd treats death by SIGHUP as a clean exit.
 systemd_restarts_a_node_after_a_clean_exit() {
   kill -TERM "$(unit MainPID)"
   eventually journal_has 'serving'
@@ -141,8 +141,8 @@ configuration_error_fails_the_unit_and_is_logged() {
   sed -i 's/^date =/data =/' $configuration
 }
 
-# The node must fail to start with its data in /var/tmp. If the unit provided a writable private /var/tmp, the node
-# would start, and systemd would delete its data at each stop.
+# The node must fail to start with its data in /var/tmp. Data there would be unsafe, because systemd deletes a service's
+# private /var/tmp when the service stops.
 temporary_data_directory_is_rejected() {
   sed -i 's|^data = .*|data = "/var/tmp/tallykeep"|' $configuration
   systemctl start tallykeep
@@ -167,7 +167,7 @@ node_starts_with_its_data_after_the_recover_command() {
   systemctl stop tallykeep
 }
 
-# --- three nodes with TLS and tokens: node 1 is the unit's, the others stand for other machines -----------------------
+# --- three nodes with TLS and tokens: node 1 is the tallykeep unit, and the others simulate remote machines -----------
 
 # Prints the configuration of node $1, with its data in $2.
 print_secure_configuration() {
@@ -290,7 +290,7 @@ repeated_restarts_raise_an_alert() {
   eventually query_matches 'ALERTS{alertname="TallykeepUnstable", alertstate="firing", instance="one.example:7001"}'
 }
 
-# The node detects the corruption at run time and re-executes itself, so systemd counts no restart.
+# A corrupt node restarts itself with exec, so systemd's restart counter must stay at 0.
 corrupt_node_rebuilds_itself() {
   systemctl stop tallykeep
   for table in /var/lib/tallykeep/state/*/*.sst; do

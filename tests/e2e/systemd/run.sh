@@ -3,7 +3,7 @@
 # Tests the Debian package under a real systemd, in a virtual machine: tests/e2e/systemd/run.sh [PACKAGE]
 #
 # Boots a minimal Debian, in which tests/e2e/systemd/checks.sh installs the package and uses it as the manual says.
-# Without PACKAGE it is made first, from TALLYKEEP_BIN if that is set. The machine is emulated and has no network.
+# If PACKAGE is omitted, a package is built first, using TALLYKEEP_BIN if set. The virtual machine has no network.
 #
 # Needs root, on Debian for amd64. Nothing is installed: qemu, the kernel and the machine's files are fetched from this
 # machine's apt sources into target/tools, once. The journal and the console of the last run are in target/systemd.
@@ -12,7 +12,7 @@ package=${1:+$(realpath "$1")}
 source "$(dirname "$0")/../../../scripts/lib.sh"
 
 timeout_s=3600
-# The dependencies of the package and the checks. procps is omitted, because a minimal Debian lacks it.
+# The Debian packages that tallykeep and checks.sh need. procps is left out to prove that tallykeep works without it.
 packages=adduser,curl,iproute2,jq,libstdc++6,systemd
 
 if [ "$(id -u)" != 0 ] || ! have apt-get || [ "$(dpkg --print-architecture)" != amd64 ]; then
@@ -24,7 +24,8 @@ qemu=$tools/qemu
 debian=$tools/debian-${packages//,/-}
 run=$target/systemd
 
-# Creates a root file system with the host's Debian release, for which the package is built.
+# Creates the virtual machine's root file system. It uses the host's Debian release, because the package is built for
+# that release.
 make_debian() {
   local release mirror mmdebstrap kernel
   # shellcheck source=/dev/null
@@ -58,7 +59,7 @@ make_disk() {
   ldd "$run/package/usr/bin/tallykeep" | awk '$3 ~ /^\// && $3 !~ /^(\/usr)?\/lib/ { print $3 }' |
     xargs --no-run-if-empty cp -L -t "$root/usr/local/lib"
   ldconfig -r "$root"
-  # The disk must be larger than the free space that a node reserves. The image is sparse, so it uses little real space.
+  # Use a large disk, because a node requires a minimum of free space. The image is sparse, so it stays small.
   mke2fs -q -t ext4 -d "$root" "$run/disk" 16G >/dev/null
   rm -rf "$root" "$run/package"
 }
@@ -81,9 +82,8 @@ make_disk
 
 options="root=/dev/nvme0n1 rw console=ttyS0 panic=-1 mitigations=off init=/lib/systemd/systemd systemd.firstboot=off"
 options+=" systemd.run=/test/checks.sh systemd.run_success_action=poweroff-force systemd.run_failure_action=poweroff-force"
-# Westmere is the oldest processor that the program runs on. With -icount, the guest's clock advances by one second per
-# 10^9 executed instructions. A slow or busy host therefore slows that clock too, and cannot cause timeouts in the
-# nodes.
+# Emulate Westmere, the oldest processor that tallykeep supports. -icount ties the guest's clock to the number of
+# executed instructions, so that a slow host cannot cause timeouts in the guest.
 LD_LIBRARY_PATH=$qemu/usr/lib/x86_64-linux-gnu:$qemu/lib/x86_64-linux-gnu QEMU_MODULE_DIR=$qemu/usr/lib/x86_64-linux-gnu/qemu \
   timeout --foreground "$timeout_s" "$qemu/usr/bin/qemu-system-x86_64" -L "$qemu/usr/share/qemu" -L "$qemu/usr/share/seabios" \
   -nodefaults -display none -no-reboot -accel tcg -icount shift=0 -cpu Westmere -m 3G \

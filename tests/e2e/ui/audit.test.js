@@ -209,8 +209,8 @@ test("the browser verifies a redacted entry, and rejects a forged one", async ()
   await dialog.getByRole("heading", { name: "Verified" }).waitFor();
   await dialog.getByRole("button", { name: "Close" }).click();
 
-  // The Merkle tree covers only the original entry, not the placeholder that replaces it after a redaction. Simulate a
-  // malicious node that forges the placeholder in both the query response and the proof.
+  // Simulate a malicious node that adds a forged field to the redacted entry, in both the query response and the proof.
+  // The Merkle tree does not protect the content of a redacted entry.
   const forged = (text) => text.replace('"details":{', '"details":{"amount":900,');
   const decoded = (text) => Buffer.from(text, "base64").toString("latin1");
   const forgedProof = (text) =>

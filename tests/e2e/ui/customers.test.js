@@ -41,7 +41,7 @@ before(async () => {
   }
 });
 
-/** Waits until the table rows in `parent` begin with the cells in `rows`, ignoring each row's first `skipped` cells. */
+/** Waits until the table in `parent` matches `rows`. Ignores the first `skipped` columns and any extra columns. */
 function waitForRows(parent, rows, skipped = 0) {
   return waitFor(`the rows are ${rows.join("; ")}`, async () => {
     const read = (all) => all.map((row) => [...row.cells].map((cell) => cell.textContent));
@@ -230,7 +230,7 @@ test("the customer view explains whether open reservations or an exhausted allow
 });
 
 test("the customer view tracks prepaid credits as they are granted, revoked and refunded", async () => {
-  // The billing period has only just started, so it cannot end during the test.
+  // Start the yearly billing period a minute ago, so that it cannot end during the test.
   const limit = { requests: 10, period: "year", anchorTime: Math.floor(Date.now() / 1000 - 60) * 1000, metered: true };
   const hourly = { name: "hourly", requests: 9, windowMs: 3_600_000 };
   await put("llm", { limits: [...["images", "tokens"].map((name) => ({ ...limit, name })), hourly] });
@@ -272,15 +272,15 @@ test("the customer view tracks prepaid credits as they are granted, revoked and 
   await dialog.getByLabel("Amount").fill("8");
   await press(dialog, "Refund");
   await page.getByText("8 refunded.").waitFor();
-  // The customer had used 5 tokens more than they had. The refund of 8 cancels those 5, and returns the other 3 as
-  // credits. The table lists credits in the order in which they are spent, so the expiring grant comes first.
+  // The customer was 5 tokens over the limit. The refund of 8 cancels that excess, and returns the other 3 as credits.
+  // The grant `pi_2` is listed first, because credits that expire are spent first.
   await waitForRows(table("Credits, in"), [
     ["pi_2", "tokens", 7, 7],
     ["Returned by refunds", "tokens", "–", 3],
   ]);
   assert.equal(await page.getByRole("button", { name: "Revoke…" }).count(), 1);
 
-  // Fake the `incomplete` flag of the billing periods, because a node sets it only after a restore from backup.
+  // Mark the billing periods as `incomplete` in the response. A real node does so only after a restore from backup.
   await page.route("**/usage?*", async (route) => {
     const { periods } = await (await route.fetch()).json();
     await route.fulfill({ json: { periods: periods.map((period) => ({ ...period, incomplete: true })) } });
@@ -357,8 +357,8 @@ test("each customer setting, such as a plan or an override, can be set and remov
     ["9 per minutetoken bucket, bursts of up to 20"],
   ]);
 
-  // Each form is prefilled with the customer's stored setting, so saving it unedited must change nothing. In
-  // particular, the plan's amount must not be copied into an override.
+  // Saving an unedited form must not change the customer's settings. For example, it must not turn the plan's limit
+  // into a per-customer override.
   const stored = await get("/terms?type=shop&identifier=wonka");
   for (const [term] of terms) {
     const card = await page.locator(".card").elementHandle();

@@ -1,4 +1,4 @@
-/** Tests the overview page, and refunding or resetting the customers that it lists. */
+/** Tests the overview page, including refunds and counter resets for the customers that it lists. */
 
 import assert from "node:assert/strict";
 import { before, test } from "node:test";

@@ -21,7 +21,7 @@ before(async () => {
 const check = (identifier) => send(endpoint, "/check", { identifier, type: "api" });
 const dialog = (page) => page.getByRole("dialog");
 
-/** Fills the editor's last limit. `fields` maps labels to values. */
+/** Fills in the fields of the last limit in the policy editor. `fields` maps labels to values. */
 async function enterLimit(page, fields) {
   const group = page.getByRole("group", { name: "Limit" }).last();
   for (const [label, value] of Object.entries(fields)) {
@@ -88,8 +88,7 @@ test("every kind of limit is displayed as readable text and round-trips through 
   await press(dialog(page), "Change");
   await page.getByText("The policy was saved.").waitFor();
   assert.deepEqual(await read(), stored);
-  // The customer view must display the same descriptions. Check it separately, because the node sends that view each
-  // limit as a string instead of a JSON object.
+  // The customer view must describe the limits in the same words as the policy view.
   await search(page, "ann");
   await page.locator(".card").waitFor();
   const cells = await page.locator("[data-title=Limit]").allTextContents();
@@ -143,8 +142,8 @@ test("a policy is created, changed and deleted, and a conflicting edit is reject
   await other.getByText(/Another user has changed/).waitFor();
   await waitForPolicyRow(other, "api", "RATE_LIMITER", softText);
   await saveScreenshot(other, "policy-changed");
-  // Deleting a policy that has per-customer settings requires confirmation, even if they were added after the page
-  // loaded.
+  // Block a customer under this policy. Deleting a policy that has per-customer settings must require a second
+  // confirmation.
   const body = JSON.stringify({ type: "api", identifier: "mallory", block: {} });
   const headers = { "Content-Type": "application/json" };
   assert.equal((await fetch(`${endpoint}/terms`, { method: "POST", headers, body })).status, 200);

@@ -22,7 +22,7 @@ const context = createFileContext();
 
 async function addCustomers(endpoint) {
   const post = async (path, body) => assert.equal((await send(endpoint, path, body)).status, 200, path);
-  // Start the billing period 24 days ago, so that the screenshot looks similar on every day of the month.
+  // Start the billing period 24 days ago, so that the screenshot looks similar whenever it is taken.
   const anchorDay = new Date(Date.now() - 24 * DAY_MS).getUTCDate();
   const limits = [
     { name: "tokens", requests: 100_000, period: "month", anchorDay, metered: true, alertPercents: [80] },

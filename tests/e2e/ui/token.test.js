@@ -38,7 +38,7 @@ async function enableAuthentication() {
   return (await readFile(file, "utf8")).trim();
 }
 
-/** Creates a token with these scopes, and waits until the page's node accepts it. */
+/** Creates a token with these scopes, and waits until the node at `endpoint` accepts it. */
 async function createToken(name, scopes) {
   const headers = { Authorization: `Bearer ${operator}`, "Content-Type": "application/json" };
   const body = JSON.stringify({ name, scopes });

@@ -19,8 +19,8 @@ mkdir -p "$target/upgrade" "$tools"
 ln -sfn "$tools" "$target/upgrade/tools"
 CARGO_TARGET_DIR=$target/upgrade "$sources/scripts/cargo.sh" build --locked --bin tallykeep
 
-# Build the old binary with the same debug profile as the new one. If the old nodes were optimised, they would accept
-# writes faster than an upgraded node could apply them, and it would never catch up.
+# Use a debug build for the old binary too. If the old nodes were optimised, an upgraded node would be too slow to catch
+# up with them.
 if [ -z "${TALLYKEEP_OLD_BIN:-}" ]; then
   TALLYKEEP_BIN='' need_program dev
   export TALLYKEEP_OLD_BIN=$target/upgrade/tallykeep-unpatched

@@ -1,7 +1,6 @@
-"""Compares two builds, and PostgreSQL, on a large audit log.
+"""Benchmarks a large audit log on two builds of tallykeep and on PostgreSQL.
 
-The data is stored in TMPDIR, which should be on a disk. Nothing else should run meanwhile.
-"""
+The data is stored in TMPDIR, which should be on a disk. Run this on an idle machine."""
 
 import argparse
 import contextlib
@@ -44,7 +43,7 @@ SINGLES = [f"a single {it}, {unit}" for it in ("check", "entry") for unit in ("m
 
 
 def list_scans(total):
-    """Returns the route, the body and the SQL of each query that reads the whole log."""
+    """Maps the name of each full-scan query to its route, request body and equivalent SQL."""
     request = encode_request_id(total // 2)
     groups = "select sum(n) from (select count(*) n from log group by %s) groups"
     return {
@@ -71,7 +70,9 @@ class Measurement:
         self.next_number = self.logged = 0
 
     def log(self, count, should_continue=lambda _: True):
-        """Logs `count` more entries, or fewer once `should_continue` is false. Returns their number."""
+        """Logs `count` entries, but stops early if `should_continue` returns false.
+
+        Returns how many entries were logged."""
         numbers = range(self.next_number, self.next_number + count)
         self.next_number = numbers.stop
         paths = itertools.cycle([f"{log}/log/batch" for log in self.logs])
@@ -82,8 +83,8 @@ class Measurement:
             logged = 0
             with self.cluster.connect(shipper % 3 + 1) as client:
                 for path, batch in itertools.takewhile(should_continue, batches):
-                    # Send no idempotency keys, because their stored responses would inflate the
-                    # measured size.
+                    # Send no idempotency keys. The nodes would store a response for each key, and
+                    # so inflate the measured disk usage.
                     log_batch(client, path, self.entries.format(batch))
                     logged += len(batch)
             return logged
@@ -113,7 +114,8 @@ class Measurement:
 
     def measure_point_queries(self):
         log = self.logs[0]
-        # Look up the entry on another node, so that the measured node's cache stays cold.
+        # Fetch an entry id for the `/proof` request below. Ask node 1, to avoid warming the cache
+        # of the follower that is measured.
         page = self.cluster.call(1, f"{log}/query", {"order": "asc", "limit": 100})
         with self.cluster.connect(self.pick_follower()) as client:
             queries = (
@@ -199,7 +201,9 @@ class Measurement:
 
     @contextlib.contextmanager
     def time_checks(self, name, deadline):
-        """Times checks in a separate process, so that this process's GIL does not delay them."""
+        """Records the median latency of rate limit checks while the `with` body runs.
+
+        A separate process sends the checks, so that the GIL does not delay them."""
         with ProcessPoolExecutor(1) as pool:
             median_ms = pool.submit(time_checks_ms, self.cluster.http, deadline)
             yield
@@ -216,7 +220,7 @@ class Measurement:
         )
 
     def measure_scheduled_backups(self):
-        """Measures scheduled backups, triggering each by advancing the clock by one interval."""
+        """Measures scheduled backups. Advances a fake clock to trigger each backup."""
         cluster, directory = self.cluster, self.cluster.directory / "backups"
         cluster.settle()
         cluster.terminate()
@@ -277,8 +281,7 @@ def measure_build(build, entries, options, record):
         measurement.measure_logging()
         measurement.measure_point_queries()
         measurement.measure_memory()
-        # Skip these measurements for the earlier build unless --logs is given, because only then
-        # does the results table compare them between the builds.
+        # The "before" build skips these measurements unless --logs is given.
         if build == "after" or options.logs:
             measurement.measure_scans()
             measurement.measure_whole_backup()
@@ -304,7 +307,8 @@ def measure_postgres(entries, options, record):
             return subprocess.check_output(command, **process_options)
 
         run(programs / "initdb", "-D", "db", "-E", "UTF8", "-A", "trust", "--no-sync")
-        # Loading is not measured, so it skips the write-ahead log and builds the indexes last.
+        # To load the data faster, skip the write-ahead log and build the indexes last. The loading
+        # time is not measured.
         settings = "-c shared_buffers=256MB -c wal_level=minimal -c max_wal_senders=0"
         run(*control, "-o", f"-k {directory} -c listen_addresses= {settings}", "start")
         try:

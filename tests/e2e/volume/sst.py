@@ -17,7 +17,7 @@ PARTITIONED_INDEX = 2
 
 
 def read_blocks(table):
-    """Yields all index and data blocks of a file's bytes. Fails if it cannot read one."""
+    """Takes the bytes of an SST file, and yields its decompressed index and data blocks."""
     # Skip empty files, which a node can leave behind if it stops at the start of a compaction.
     if len(table) < FOOTER.size:
         return
@@ -76,7 +76,8 @@ def _parse_index(block):
         if shared == 0:
             offset, size = _read_handle(stream)
         else:
-            # The row has only the difference from the previous size, in zigzag encoding.
+            # This row stores only the size difference between its block and the previous block, as
+            # a zigzag-encoded integer.
             delta = _read_varint(stream)
             offset, size = offset + size + TRAILER_BYTES, size + (delta >> 1 ^ -(delta & 1))
         yield offset, size

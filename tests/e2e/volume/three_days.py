@@ -35,11 +35,11 @@ from workload import (
 
 DAY_S = 86_400
 CHUNK_BYTES = 1 << 20
-# The node that takes backups. The test also corrupts this node, which makes it rebuild its data.
-# Later incremental backups must not confuse the rebuilt files with those from before the rebuild.
+# The node that takes backups. The test also corrupts its disk, to check that incremental backups
+# stay correct after the node has rebuilt its data.
 BACKUP_NODE = 3
-# Two strings that must disappear from disk when the user is erased. They cover different storage
-# locations: the user id is also copied into search metadata, while the detail is only in the entry.
+# Erasing the user must remove both strings from disk. The test uses two strings because a user id
+# is also stored in the search metadata, while a detail is not.
 ERASED_USER, ERASED_DETAIL = "forget-me@example.com", "7 Forgotten Lane"
 ERASED_TEXTS = {ERASED_USER.encode(), ERASED_DETAIL.encode()}
 ERASED_ENTRIES = 100
@@ -50,7 +50,7 @@ class Scenario:
         self.cluster, self.total, self.entries = cluster, total, Entries()
         self.archive, self.backups = cluster.directory / "archive", cluster.directory / "backups"
         self.first_day = int(time.time()) // DAY_S + 1
-        # The hash of each acknowledged entry's id and text, by the entry's number.
+        # Element N holds a hash of the id and text of entry N, once that entry is acknowledged.
         self.acknowledged = array("q", [0]) * total
 
     def start(self):
@@ -146,7 +146,7 @@ class Scenario:
             digest.update(chunk)
             *lines, rest = (rest + chunk).split(b"\n")
             for line in lines:
-                # The line is {"id":"…","timestamp":…, and then the text that was sent.
+                # Each line has the fields `id` and `timestamp`, followed by the submitted fields.
                 id_field, _, text = line.split(b",", 2)
                 number = decode_request_id(text[-19:-3])
                 assert self.acknowledged[number] == hash(id_field[7:-1] + text), line
@@ -195,7 +195,7 @@ class Scenario:
         return digest
 
     def count(self, **filters):
-        """Returns the result of /count, by day since the Unix epoch and by action."""
+        """Returns the number of entries for each (day, action). Day 0 is the Unix epoch."""
         counts, body = Counter(), {"intervalMs": DAY_S * 1000, "by": "action"} | filters
         with self.cluster.connect(1) as client:
             for page in client.read_pages("/count", body):
@@ -204,8 +204,8 @@ class Scenario:
         return counts
 
     def is_archived(self):
-        # Count the archived entries from the file names, which begin with each file's range of
-        # entries.
+        # Each archive file's name starts with `START-END`, its range of entry indexes. A log's
+        # highest END therefore equals the number of entries archived from that log.
         return self.total == sum(
             max((int(re.split("[-.]", it.name)[1]) for it in log.glob("*.ndjson.gz")), default=0)
             for log in self.archive.glob("*/*/????-??-??.*")
@@ -214,10 +214,10 @@ class Scenario:
     def check_texts_are_found(self):
         """Checks that `ERASED_TEXTS` are found on disk before the erasure.
 
-        Otherwise a broken file search would make `check_texts_are_erased` pass."""
+        This proves that the file search works, which `check_texts_are_erased` relies on."""
         for node in self.cluster.http:
-            # Request a backup, because that makes RocksDB flush its memtables to the files that are
-            # searched.
+            # Request a backup to make RocksDB flush its memtables. The search below reads only the
+            # node's SST files.
             with self.cluster.connect(node) as client:
                 client.open("/admin/backup").close()
         self.stop()
@@ -233,7 +233,7 @@ class Scenario:
         self.cluster.start()
 
     def stop(self):
-        """Stops the nodes, without leaving the unfinished files of a compaction."""
+        """Waits for compactions and then stops the nodes, so that no SST file is half written."""
         self.cluster.settle()
         self.cluster.terminate()
 
@@ -249,7 +249,8 @@ class Scenario:
             "the first day has expired",
             lambda: self.cluster.call(1, "/count", {"endTime": until_ms})["total"] == 0,
         )
-        # Erasure does not reach quarantined data, so the manual tells the operator to delete it.
+        # Delete the files that the node quarantined after its disk was corrupted. Redaction skips
+        # quarantined files, so the manual tells operators to delete them.
         shutil.rmtree(self.cluster.data(BACKUP_NODE) / "quarantine")
         report(self.cluster.command("redact", "--user", ERASED_USER, "--reason", "test", "--yes"))
         return expired + self.count()
@@ -329,7 +330,7 @@ def hash_export(cluster, node):
 
 
 def search(path):
-    """Returns the erased texts that a file contains after decompression."""
+    """Decompresses the file if necessary, and returns the `ERASED_TEXTS` that it contains."""
     found, window, overlap = set(), b"", max(map(len, ERASED_TEXTS))
     with (gzip.open if ".gz" in path.name else open)(path, "rb") as file:
         chunks = iter(lambda: file.read(CHUNK_BYTES), b"")

@@ -1,4 +1,4 @@
-"""The entries of an application that logs every API request, and a cluster that receives them."""
+"""Generates realistic audit entries, and runs the cluster for the volume tests."""
 
 import contextlib
 import http.client
@@ -46,8 +46,7 @@ class Entries:
     """Generates entries from random lines of an access log, with Zipf-distributed users."""
 
     def __init__(self):
-        # ACCESS_LOG can name a larger log, whose more varied lines give entries that compress less
-        # well.
+        # Set ACCESS_LOG to a larger log to get more varied, less compressible entries.
         log = Path(os.environ.get("ACCESS_LOG", ROOT / "examples/access.log"))
         text = log.read_text(errors="replace")
         pattern = r'(?m)^\S+ \S+ \S+ \[.*?\] "(\S+) (\S+).*?" (\d+) (\S+) ".*?" "(.*?)"'
@@ -125,7 +124,7 @@ class Client(http.client.HTTPConnection):
             body = body | {"cursor": page["cursor"]}
 
     def count(self, path, body):
-        """Returns the number of entries that /count finds, or that /query finds up to its limit."""
+        """Returns the total number of matching entries on all pages, capped at `body["limit"]`."""
         total = 0
         for page in self.read_pages(path, body):
             total += page.get("total", page.get("count"))
@@ -147,12 +146,12 @@ class Cluster(Nodes):
             return json.loads(client.call(path, body))
 
     def read_metric(self, node, pattern):
-        """Returns the sum of the series whose names, without `tallykeep_`, match `pattern`."""
+        """Returns the sum of the node's metrics whose names match `tallykeep_<pattern>`."""
         lines = rf"(?m)^tallykeep_(?:{pattern})(?:{{.*}})? (\S+)$"
         return sum(map(float, re.findall(lines, self.get(node, "/metrics"))))
 
     def start_cpu_meter(self):
-        """Returns a function that returns the mean CPU seconds of a node since this call."""
+        """Starts measuring CPU time. The returned function reports the mean seconds per node."""
         meter = CpuMeter(self.pids())
         return lambda: meter.elapsed_s()[0] / len(self.http)
 
@@ -175,7 +174,7 @@ class Cluster(Nodes):
         self.wait_until(is_idle, TIMEOUT_S, "compactions end")
 
     def install_clock(self):
-        """Gives the nodes a movable wall clock from their next start on."""
+        """Makes the nodes use a fake wall clock. This takes effect when they next start."""
         self.clock = FakeClock(self.directory)
         self.overrides |= self.clock.environment()
 
@@ -202,7 +201,7 @@ def create_cluster(binary, **settings):
 
 
 def log_batch(client, path, texts, headers=None):
-    """Sends entries until they are acknowledged, and returns the response's bytes."""
+    """Logs one batch, retrying until it is acknowledged. Returns the response body."""
     body = ('{"entries":[%s]}' % ",".join(texts)).encode()
     deadline = time.monotonic() + RETRY_S
     while True:

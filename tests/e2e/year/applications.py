@@ -23,7 +23,7 @@ from world import HERE, start_server
 
 CUSTOMERS = ("acme", "tiny")
 PAUSE_S = 0.2
-# Ignores the proxies of the environment.
+# Like `urlopen`, but ignores proxy settings in environment variables.
 fetch = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
@@ -33,7 +33,7 @@ def read_token(url):
 
 @dataclass
 class Visit:
-    """One visitor's request, whose unique path identifies its audit entry."""
+    """A visitor's request. `path` is unique, so it identifies the request's audit entry."""
 
     path: str
     time: datetime
@@ -47,7 +47,7 @@ class Visit:
 
 
 class Worker:
-    """clients/js/examples/worker in workerd, set up as docs/guide/workers.md says."""
+    """Runs the example Cloudflare Worker locally, as docs/guide/workers.md describes."""
 
     def __init__(self, host, url, ca):
         self.host, self.url, self.port = host, url, 8080
@@ -68,7 +68,9 @@ class Worker:
         self.port = port
 
     def set_token(self, token):
-        """Starts a Worker with the new token. The old Worker still delivers its last entries."""
+        """Starts a second Worker that uses `token`.
+
+        The first Worker keeps running, so that it can deliver its pending audit entries."""
         self.url = self.url.replace(read_token(self.url), token)
         self._start(self.port + 1)
 
@@ -149,7 +151,9 @@ class Visitors:
             yield
 
     def wait_for_visits(self, count=10):
-        """Waits until each application has served `count` more requests. Reraises any error of a visitor."""
+        """Waits until each application has served `count` more requests.
+
+        If a visitor thread has failed, raises its exception."""
         wanted = [(visits, len(visits) + count) for visits in self.visits.values()]
 
         def are_served():

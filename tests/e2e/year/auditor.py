@@ -12,7 +12,7 @@ from world import ARCHIVE, NAMES, is_listening, start_server
 
 
 class Witness:
-    """Runs aics-witness on a host."""
+    """Runs aics-witness, a third-party server that cosigns the cluster's checkpoints."""
 
     PROGRAM = f"{sys.executable} -m aics_witness"
 
@@ -33,7 +33,7 @@ class Witness:
         self.is_running = False
 
     def switch_to_log(self, key):
-        """Makes the witness cosign only the log with this public key from now on."""
+        """Configures the witness to cosign a single log. `key` is that log's public key."""
         config = self.host.folder / "witness.json"
         config.write_text(json.dumps({**json.loads(config.read_text()), "logs": []}))
         origin = key.partition("+")[0]
@@ -43,7 +43,7 @@ class Witness:
 
 
 class Auditor:
-    """An outside auditor, who fetches the cluster's keys once and then verifies only exports."""
+    """An outside auditor. It fetches the cluster's public keys once, to verify later exports."""
 
     def __init__(self, host, url, ca):
         self.host, self.url, self.bundles = host, url, []
@@ -79,7 +79,7 @@ class Auditor:
         return result.returncode == 0, result.stdout + result.stderr
 
     def wait_for_proof(self, month):
-        """Waits until a month's audit logs pass verification, since archiving may lag behind."""
+        """Retries `verify` until it succeeds, because the month may not be fully archived yet."""
         try:
             wait_until("the month is proven", lambda: self.verify(month)[0])
         except AssertionError as error:

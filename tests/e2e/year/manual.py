@@ -9,9 +9,10 @@ DOCS = ROOT / "docs"
 
 
 def find_command(section, words, replacements=None):
-    """Returns the first `sh` block or code span with these words in `section`, which is `PAGE` or `PAGE#ANCHOR`.
+    """Returns the first command that contains `words` in a section of the manual.
 
-    `replacements` maps example values in the command, such as an address, to real ones."""
+    `section` is `PAGE` or `PAGE#ANCHOR`. A command is an `sh` block or a code span. `replacements`
+    maps example values in the command, such as an address, to real ones."""
     page, _, anchor = section.partition("#")
     text = (DOCS / page).read_text()
     if anchor:

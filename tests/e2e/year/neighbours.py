@@ -1,4 +1,4 @@
-"""Simulates machines that must not harm production, such as a staging cluster."""
+"""Checks that a staging cluster, a restore drill and a removed node cannot harm production."""
 
 import json
 import re
@@ -10,8 +10,8 @@ from world import ARCHIVE, BACKUPS, list_backups, read_incarnation
 
 # The default of `backups.keep`.
 BACKUPS_KEPT = 8
-# This user is erased only in the cluster that `run_drill` restores from a backup. If the user's
-# entries disappear from production too, the restored cluster has modified production's data.
+# `run_drill` erases this user in a restored copy of the cluster. The user's entries must remain in
+# production.
 DRILL_USER = "dave"
 
 
@@ -20,7 +20,7 @@ def read_files(folder, pattern):
 
 
 def list_changed(files):
-    """Returns the paths in a result of `read_files` that no longer have that content."""
+    """Returns the paths that were changed or deleted since `read_files` returned `files`."""
     return [path for path, data in files.items() if not path.exists() or path.read_bytes() != data]
 
 
@@ -39,10 +39,10 @@ def is_sealed(machine, day):
 
 
 def run_drill(year):
-    """Checks that a throwaway cluster restored from a backup leaves production's files unchanged.
+    """Restores a backup to a throwaway cluster, and checks that production's files are unchanged.
 
-    The restored cluster erases a user and runs past midnight. In production, each of these events
-    would write to the archive."""
+    The throwaway cluster erases a user and runs past midnight. Both events normally make a cluster
+    write to the archive, but this cluster must not."""
     world, operator = year.world, year.operator
     world.report("a drill begins")
     segments = read_files(ARCHIVE, "*/*/????-??-??.*/*.gz")
@@ -66,12 +66,10 @@ def run_drill(year):
     year.skip_to(world.clock.now() + timedelta(days=1))
     operator.set_clock(machine)
     operator.confirm_clock(machine)
-    # Log an entry, because the first entry of a new day makes the cluster close the earlier days'
-    # logs.
+    # Log the first entry of the new day. This makes the cluster seal the previous day's audit log.
     machine.run("tallykeep log --type drill --action logged")
     wait_until("the drill's day is over", lambda: is_sealed(machine, day))
     wait_until("production has archived the day", lambda: any(ARCHIVE.glob(f"*/*/{day}.*/*.gz")))
-    # By now, the drill cluster has had enough time to make any unwanted write to the shared folder.
     operator.wait_for_clean_status()
     machine.destroy()
 
@@ -86,7 +84,7 @@ def run_drill(year):
 class Staging:
     """A staging cluster that has the same name and backup directory as production.
 
-    It takes a backup and prunes old ones every few seconds, which must not delete production's."""
+    It rotates its own backups every few seconds, and must never delete production's backups."""
 
     def __init__(self, year):
         self.year, self.machine = year, year.world.add_spare_machine()
@@ -106,7 +104,7 @@ class Staging:
         wait_until("staging has deleted its backup", lambda: not newest.exists())
 
     def assert_production_backups_survive(self):
-        """Asserts that staging deletes no production backup. Production must be stopped."""
+        """Asserts that staging deletes no production backup. Call this while production is down."""
         files = read_files(BACKUPS, f"**/*{self.year.incarnation}*")
         self.machine.run("tallykeep clock set")
         self._wait_for_rotation()
@@ -123,7 +121,7 @@ class Staging:
 
 
 def bring_back_removed_machine(year, machine, node):
-    """Restarts a removed node, and checks that the cluster reports it and does not readmit it."""
+    """Restarts a removed node. The cluster must warn about the node, and must not readmit it."""
     operator = year.operator
     machine.run("truncate -s 0 /var/lib/tallykeep/tallykeep.log; systemctl start tallykeep")
     finding = operator.wait_for_finding("outdated_node")

@@ -1,4 +1,4 @@
-"""The operator, who reads `tallykeep status` and follows docs/operations."""
+"""Simulates a human operator, who reads `tallykeep status` and follows docs/operations."""
 
 import contextlib
 import json
@@ -11,8 +11,7 @@ from tallykeep_testing.hosts import wait_until
 from world import ARCHIVE, BACKUPS, HOME, NAMES, read_backup_time
 
 CONFIG = "/etc/tallykeep/node.toml"
-# Use a short interval, because with the default of six hours the nodes need minutes to notice a new
-# backup.
+# The time between scheduled backups. The default of six hours would slow down the test.
 BACKUP_INTERVAL = timedelta(minutes=2)
 
 
@@ -36,7 +35,7 @@ class Operator:
         return [json.loads(line) for line in self.run(command).splitlines()]
 
     def follow(self, section, words, replacements=None, machine=None):
-        """Runs a command of a runbook, and returns its output."""
+        """Finds a command in a runbook's `section` by `words`, runs it, and returns its output."""
         command = find_command(f"operations/{section}", words, replacements)
         return (machine or self.machine).run(command)
 
@@ -60,7 +59,7 @@ class Operator:
         )
 
     def wait_for_finding(self, kind):
-        """Waits until `tallykeep status` lists a problem of this kind, and returns the first."""
+        """Waits until `tallykeep status` reports a problem of this kind. Returns that problem."""
         finding, *_ = self._wait_for_status(
             f"the status reports {kind}",
             lambda status: [one for one in status["findings"] if one["kind"] == kind],
@@ -80,7 +79,7 @@ class Operator:
 
     @contextlib.contextmanager
     def bring_recovery_file(self, machine=None):
-        """Keeps the recovery file in a machine's working directory while the block runs."""
+        """Puts recovery.toml on a machine for the duration of the `with` block."""
         file = (machine or self.machine).folder / "recovery.toml"
         file.write_text(self.recovery_file)
         yield
@@ -88,7 +87,7 @@ class Operator:
         file.unlink()
 
     def install(self):
-        """Installs three machines, with DNS names, the shared folder and the witness."""
+        """Installs a three-node cluster, and configures its DNS names, backups and witness."""
         self.world.add_machine(NAMES[0])
         init = find_command("operations/install.md", "tallykeep init").strip()
         names = find_command("operations/install.md", "--dns-name")
@@ -126,7 +125,7 @@ class Operator:
         self.follow("clock.md#confirm-the-clock", "clock confirm", now, machine)
 
     def replace_dead_machine(self):
-        """Returns the id of the node that was removed."""
+        """Replaces the node that is down with a new machine, and returns the old node's id."""
         (node,) = self.wait_for_finding("down")["nodes"]
         output = self.follow("install.md", "join-token", {"--replace 1": f"--replace {node}"})
         self.join(set(NAMES) - set(self.world.machines), output)

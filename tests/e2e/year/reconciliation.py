@@ -9,7 +9,7 @@ from datetime import timedelta
 from world import ARCHIVE
 from year import ALLOWANCE, CREDITS, MONTHS, read_time
 
-# A Worker logs after it has responded, and resends the entry for at most this long.
+# The Worker sends a request's audit entry after responding, and retries for at most this long.
 WORKER_DELAY_MAX = timedelta(seconds=30)
 
 
@@ -20,8 +20,8 @@ def collect_entries(year):
         header, *lines = map(json.loads, gzip.decompress(file.read_bytes()).splitlines())
         for index, line in enumerate(lines, header.get("from", 0)):
             if entry := line.get("entry"):
-                # Include the content in the key, so that an unredacted copy of an erased entry is
-                # not hidden by the redacted copy at the same index.
+                # The archive may wrongly hold both a redacted and an unredacted copy of an entry.
+                # Include the content in the key, so that both copies are returned.
                 by_place[file.parent.name, index, json.dumps(entry)] = entry
     archived = {text for _, _, text in by_place}
     live = year.operator.read_lines("tallykeep export --format ndjson")

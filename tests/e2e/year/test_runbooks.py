@@ -1,4 +1,4 @@
-"""Runs the runbooks that test_year.py does not cover, on a cluster that `init` has installed."""
+"""Tests the runbooks that test_year.py does not cover."""
 
 import json
 import re
@@ -37,8 +37,7 @@ def test_runbooks_rebuild_a_node_and_recover_from_majority_loss(year):
             operator.join([name], output)
         operator.endorse_keys()
         operator.introduce_ledger_to_witness()
-    # `simulate_month` has already verified the logs, so only check that the auditor sees the
-    # restore.
+    # The auditor's report must disclose the forced recovery. The report describes it as a restore.
     assert "the cluster was restored at" in year.auditor.verify(JANUARY)[1]
 
 
@@ -111,6 +110,6 @@ def test_runbook_replaces_the_certificate_authority(year):
             machine.run("truncate -s 0 /var/lib/tallykeep/tallykeep.log")
             operator.follow(section, f"cp new/{file}", machine=machine)
             wait_until("the node has loaded the file", partial(has_reloaded, machine))
-    # A restart forces new connections, in which the nodes and the command trust only the new CA.
+    # Restart the node to force new TLS handshakes, which must succeed with only the new CA.
     operator.run("systemctl restart tallykeep")
     operator.wait_for_clean_status()

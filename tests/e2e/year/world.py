@@ -14,7 +14,8 @@ from tallykeep_testing.fakeclock import FakeClock
 from tallykeep_testing.hosts import Host, create_switch, sh, wait_until
 
 HERE = Path(__file__).parent
-# All hosts share this directory. A fixed path is safe, because the test has private mounts.
+# All hosts share this directory. The test runs in its own mount namespace, so the real /srv is not
+# affected.
 SHARED = Path("/srv")
 ARCHIVE, BACKUPS = SHARED / "archive", SHARED / "backups"
 NAMES = [f"tally{number}.example.com" for number in (1, 2, 3)]
@@ -49,7 +50,7 @@ def start_server(host, command, port, log):
 
 
 class Clock(FakeClock):
-    """The wall clock of all hosts. This process keeps the real one."""
+    """The fake wall clock that all hosts share. The test process itself uses the real clock."""
 
     def __init__(self):
         super().__init__(SHARED, HERE / "clock.c")
@@ -62,7 +63,7 @@ class World(contextlib.ExitStack):
     def __init__(self, start):
         super().__init__()
         assert os.getpid() == 1, "run this by scripts/suite.sh, which isolates it"
-        # The nodes' user must be able to run the program and to read the clock.
+        # The nodes run as another user, who needs access to the binary and the fake clock's files.
         os.umask(0o022)
         sh(f"mount -t tmpfs -o size={DISK_SIZE},mode=755 shared {SHARED}")
         shutil.copy(BINARY, SHARED / "tallykeep")
@@ -89,13 +90,15 @@ class World(contextlib.ExitStack):
         return host
 
     def add_client(self):
-        """Returns a new host that resolves the cluster's names."""
+        """Returns a new host that can resolve the DNS names of the cluster's machines."""
         self.clients.append(self.add_host())
         self._publish_names()
         return self.clients[-1]
 
     def add_spare_machine(self):
-        """Returns a new machine prepared as by the Debian package. It can write to the archive and the backups."""
+        """Returns a new host that is ready to run a node, but belongs to no cluster yet.
+
+        The host can write to the shared archive and backup directories."""
         machine = self.add_host()
         machine.run(f"""
             sh {ROOT}/cluster/debian/postinst configure

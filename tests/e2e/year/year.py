@@ -32,7 +32,7 @@ class Month(namedtuple("Month", "start end")):
         return self.end.date() - timedelta(days=1)
 
     def at(self, day):
-        """Returns the morning of that day."""
+        """Returns 09:00 on the given day of this month."""
         return self.start.replace(day=day, hour=9)
 
     def includes(self, time):
@@ -67,7 +67,7 @@ class Year:
         self.visitors = Visitors(world, self.worker, self.shop)
 
     def skip_to(self, time):
-        """Advances all clocks, including the cluster's, so that later requests get the new date."""
+        """Advances the hosts' wall clock and the cluster's own clock to `time`."""
         with self.visitors.pause():
             is_witnessed = self.witness.is_running
             if is_witnessed:
@@ -110,7 +110,7 @@ class Year:
         wait_until("entries have expired after 30 days", lambda: not list_overdue())
 
     def list_entry_times(self):
-        """Returns the times of the applications' entries that the cluster has."""
+        """Returns the timestamps of the audit entries that are still stored in the cluster."""
         entries = self.operator.read_lines("tallykeep export --format ndjson")
         return [read_time(entry["timestamp"]) for entry in entries]
 
@@ -154,8 +154,8 @@ class Year:
         self.operator.wait_for_clean_status()
         self.visitors.wait_for_visits()
         today = self.world.clock.now().date()
-        # Exporting today's audit log makes the cluster record the log's current size in its event
-        # ledger. The auditor then saves that ledger.
+        # Give the auditor evidence of the current size of today's audit log. The export makes the
+        # cluster record that size in a separate log, the ledger, which the auditor then downloads.
         self.operator.run(f"tallykeep export --bundle --binding AUDIT_LOGGER --object {today}")
         events = [event["details"] for event in self.auditor.keep_ledger()]
         self.visitors.wait_for_visits()

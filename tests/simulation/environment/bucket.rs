@@ -27,12 +27,11 @@ use crate::invariants::archived;
 #[derive(Default)]
 pub struct Bucket {
     store: Arc<InMemory>,
-    /// Until this simulation time, writes are acknowledged although their files are lost or corrupted.
+    /// Until this simulation time, every upload reports success but loses or corrupts its file.
     lossy_until: Duration,
-    /// The files that a node has read back. After verifying a file in this way, the cluster may delete its own copy of
-    /// the entries in that file.
+    /// The files that a node has read back after uploading them. Such a file may be the only copy of its audit entries.
     read: BTreeSet<Path>,
-    /// The files that a fault has corrupted, unless they have been replaced since.
+    /// The files that are currently corrupt.
     corrupt: BTreeSet<Path>,
 }
 
@@ -48,8 +47,7 @@ impl Bucket {
         listed.into_iter().map(|file| (file.location.clone(), bytes(&file.location))).collect()
     }
 
-    /// Removes all files. Their audit entries are not recorded as allowed losses, so `invariants/archived.rs` reports
-    /// them as lost.
+    /// Removes all files. A test uses this to show that `invariants/archived.rs` detects lost audit entries.
     pub fn clear(&mut self) {
         self.store = Arc::default();
     }
@@ -72,7 +70,7 @@ impl Bucket {
     }
 }
 
-/// Corrupts either one file now, or all files that are written during `duration`.
+/// Either corrupts one existing file, or corrupts every upload for the next `duration`.
 pub fn inject_fault(world: &World, rng: &mut StdRng, duration: Duration) {
     let mut bucket = lock(&world.bucket);
     match bucket.files().into_iter().choose(rng).filter(|_| rng.random()) {
@@ -86,7 +84,7 @@ pub fn inject_fault(world: &World, rng: &mut StdRng, duration: Duration) {
     }
 }
 
-/// Stops corrupting uploads, and deletes the files that are still corrupt, as an operator would.
+/// Ends the upload fault, and deletes all corrupt files, as an operator would.
 pub fn heal(world: &World) {
     let mut bucket = lock(&world.bucket);
     bucket.lossy_until = Duration::ZERO;
@@ -121,8 +119,8 @@ impl Client {
         let result = expect_ready(bucket.store.put(path, bytes.clone().into()));
         bucket.corrupt.remove(path);
         if world.now() < bucket.lossy_until {
-            // This corrupt upload overwrites a file that a node has already verified. The cluster may have deleted its
-            // own copy of the entries in that file, so losing them is not a violation.
+            // If a node has already read this file back, the cluster may have deleted its own copy of the entries. The
+            // cluster is then not to blame for losing them.
             if bucket.read.contains(path) {
                 archived::allow_loss(world, &bytes);
             }

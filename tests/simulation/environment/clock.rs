@@ -30,7 +30,7 @@ impl NodeClock {
         self.offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 
-    /// Advances the monotonic clock by `pause_ms`, as if the machine had been suspended while that clock kept running.
+    /// Moves the monotonic clock forward by `pause_ms`, to simulate a machine that resumes after being suspended.
     pub fn advance_monotonic(&self, pause_ms: i64) {
         self.paused_ms.fetch_add(pause_ms, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! A node's simulated disk. It tracks durable data and unsynced writes separately, so that a crash can lose the latter.
+//! A node's simulated disk. It keeps unsynced writes apart from durable data, so that a crash can discard them.
 //!
 //! - Writes to the Raft log form one ordered stream, as in `storage/log/mod.rs`. A sync makes all earlier writes
 //!   durable.
@@ -40,8 +40,8 @@ pub(crate) struct LogImage {
     pub(crate) metas: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The index of the last purged entry, and the marker that Raft stored with the purge.
     pub(crate) purged: Option<(u64, Vec<u8>)>,
-    /// Purged and truncated entries whose bytes are still on disk. The erasure invariant searches them for redacted
-    /// text.
+    /// Purged and truncated entries whose bytes are still on disk. The simulation searches these bytes to check that
+    /// redacted text has been erased.
     pub(crate) remnants: Vec<(u64, Vec<u8>)>,
 }
 
@@ -108,14 +108,15 @@ impl LogDisk {
     }
 }
 
-/// The rows of the state machine, and the log position that they reflect. Clones are cheap.
+/// The state machine's rows and the position of the last applied Raft entry. Cloning is cheap.
 #[derive(Clone, Default)]
 pub(crate) struct StateImage {
     pub(crate) rows: Memory,
     pub(crate) position: StatePosition,
-    /// Overwritten audit entries whose bytes are still on disk. The erasure invariant searches them for redacted text.
+    /// Overwritten audit entries whose bytes are still on disk. The simulation searches these bytes to check that
+    /// redacted text has been erased.
     pub(crate) remnants: Arc<Vec<(u8, Row)>>,
-    /// The value of `StateStorage::generation`. It increases with each installed checkpoint.
+    /// A counter that increases whenever the state is replaced by a checkpoint.
     pub(crate) generation: u64,
 }
 
@@ -173,7 +174,7 @@ pub struct DiskCopy {
     directory_id: Option<u128>,
 }
 
-/// A part of a data directory, which may be on a separate volume.
+/// One of the two parts of a data directory. They may be on separate volumes, so each can fail independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskPart {
     Log,
@@ -214,8 +215,8 @@ impl Disk {
         log.written.clear();
         log.is_syncing = false;
         log.crashes += 1;
-        // Take the callbacks of the pending syncs, which will never complete. They are dropped at the end of this
-        // function, so that their destructors run while no lock is held.
+        // The pending syncs will never complete. Move their callbacks out, so that they are dropped only after the
+        // locks are released.
         let waiting = std::mem::take(&mut log.waiting);
         drop(log);
         let mut state = lock(&self.state);
@@ -321,8 +322,7 @@ impl Disk {
                 // The process that requested this sync has ended, so the sync must not complete.
                 return;
             }
-            // `erase_purged` also makes writes durable, and may have run while this task slept. Persist only the writes
-            // that are still unsynced.
+            // Skip any writes that have already become durable while this task slept.
             let writes = until.saturating_sub(log.kept);
             log.persist(writes);
             let is_last = log.waiting.is_empty();

@@ -61,7 +61,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
     while done < length {
         let bytes = piece.len().min(length - done);
         fill(&mut piece[..bytes]);
-        // SAFETY: `done + bytes <= length`, which the caller has promised to be writable.
+        // SAFETY: the caller guarantees that `buffer` has `length` writable bytes, and `done + bytes <= length`.
         unsafe { std::ptr::copy_nonoverlapping(piece.as_ptr(), buffer.add(done), bytes) };
         done += bytes;
     }

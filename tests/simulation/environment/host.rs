@@ -35,16 +35,16 @@ use crate::invariants::{clocks, leaders, settings};
 pub const NODES: u64 = 3;
 /// Number of spare machines that may join the cluster later.
 pub const SPARES: u64 = 2;
-/// A cloned machine's number in the network is the original node's id plus this offset.
+/// The offset between a cloned machine's network id and its node id. It gives the clone its own network address.
 const CLONE_OFFSET: u64 = 100;
 const CLUSTER: &str = "simulation";
-/// Delay between a change to an audit log and the recording of its Merkle tree head in the audit ledger.
+/// After an audit log changes, the leader waits this long before it records the log's new Merkle root.
 const HEAD_INTERVAL_MS: u64 = 2_000;
 
 pub struct Host {
     /// The id of the node that runs on this machine.
     pub id: u64,
-    /// The machine's number in the network. It equals the node's id, except for a clone.
+    /// Identifies this machine in the simulated network. It equals `id`, or `CLONE_OFFSET + id` for a cloned machine.
     machine: u64,
     pub disk: Disk,
     pub clock: Arc<NodeClock>,
@@ -53,10 +53,10 @@ pub struct Host {
     dir: PathBuf,
     /// Whether the machine is a member of the cluster, or is about to join it.
     is_enlisted: AtomicBool,
-    /// Whether starts are blocked because an operator is working on the disk.
+    /// Whether the process must stay down. [`Self::kill_and_hold`] sets this flag and [`Self::release`] clears it.
     is_held: AtomicBool,
-    /// The peer addresses in the machine's configuration file, by node id. An address is stored as the number of times
-    /// that the node had changed its address, which [`address`] converts to a host name.
+    /// For each node id, how many times that node had changed its address when this machine was last configured.
+    /// [`address`] converts the id and the count to the configured address.
     listed: Mutex<BTreeMap<u64, u64>>,
     /// The node's DNS cache. It is stored here so that it survives restarts of the process. This mimics the real
     /// server, which saves resolved addresses in a file and reloads them at startup.
@@ -172,7 +172,7 @@ impl Host {
         self.process().is_some_and(|process| process.lifecycle.is_superseded())
     }
 
-    /// Starts the process, unless it is already running or the machine is not allowed to start.
+    /// Starts the process. Does nothing if a process already exists, or if the machine is not allowed to start.
     pub async fn start(&self) {
         let lifecycle = Arc::new(Lifecycle::new());
         {
@@ -238,7 +238,7 @@ impl Host {
         Ok(Process { node, proposer, cosign, lifecycle, tasks })
     }
 
-    /// Creates the dialer of a new process, with the addresses that the previous process had resolved.
+    /// Creates the dialer for a new process. The dialer inherits the previous process's DNS cache.
     fn dialer(&self, lifecycle: Arc<Lifecycle>) -> Arc<ResolvingDial> {
         let resolved = lock(&self.names).watch_addresses().borrow().clone();
         let names = DnsCache::new(self.network.clone(), resolved);
@@ -253,7 +253,7 @@ impl Host {
         let moves = |id| lock(&self.listed).get(&id).copied().unwrap_or(0);
         let peer = |id| if id == self.id { self.peer() } else { address(id, moves(id)) };
         let node = |id| (id, NodeAddress { http: Self::http(id), peer: peer(id) });
-        // The configuration of a node that joins later lists the initial members and the node itself.
+        // Every node's configuration lists the initial members. A spare node also lists itself.
         let listed = (1..=NODES).chain((self.id > NODES).then_some(self.id));
         RaftSettings {
             bootstrap: true,
@@ -333,8 +333,8 @@ impl Host {
         Ok(Survivor { log: Arc::new(log), state: Arc::new(state), snapshots })
     }
 
-    /// Tries to start the node after [`Self::kill_and_hold`]. Records a violation unless the node rejects its data
-    /// directory.
+    /// Checks that the node rejects its data directory at startup, and records a violation otherwise. Call this after
+    /// [`Self::kill_and_hold`].
     pub async fn expect_startup_error(&self) {
         match self.open(Arc::new(Lifecycle::new())).await {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -358,11 +358,11 @@ impl Host {
         &self.dir
     }
 
-    /// Waits until the other nodes can run without this node, then moves its corrupt data aside and leaves its disk
-    /// empty. Call this after [`Self::kill_and_hold`].
+    /// Waits until the cluster can run without this node, and then moves the node's corrupt data aside. Call this after
+    /// [`Self::kill_and_hold`].
     pub async fn quarantine(&self) {
-        // While the node waits to quarantine its data, it accepts no connections, so peers cannot tell it their new
-        // addresses. If all addresses that it knows are outdated, update its configuration as an operator would.
+        // `quarantine_when_safe` needs to reach a peer. If all peers have changed their addresses, update this node's
+        // configuration first, as an operator would.
         if !self.knows_any_peer_address() {
             self.reconfigure();
         }

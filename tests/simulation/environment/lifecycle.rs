@@ -1,5 +1,5 @@
-//! Tracks whether a node's simulated process is still running. Some of its tasks may outlive a simulated kill. They
-//! have no effect, because disk and network operations check the [`Lifecycle`] and fail once it has ended.
+//! Tracks whether a node's simulated process is still running. Some tasks may keep running after the process is killed.
+//! They are harmless, because their disk and network operations check the [`Lifecycle`] and fail.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -22,7 +22,7 @@ pub struct ProcessLog {
 }
 
 impl ProcessLog {
-    /// Opens the log on `disk`. It shares the flushed index and the corruption monitor of `state`.
+    /// Opens the Raft log on `disk`. The log may purge only the entries that `state` has flushed.
     pub fn open(disk: Disk, lifecycle: Arc<Lifecycle>, state: &ProcessState) -> Self {
         Self {
             disk,
@@ -43,7 +43,7 @@ impl ProcessLog {
     }
 }
 
-/// The index that the next append must have; `None` if any is allowed.
+/// Returns the index that the next appended entry must have, or `None` if any index is allowed.
 fn next_index(log: &LogDisk) -> Option<u64> {
     let after_last = log.read.entries.last_key_value().map(|(last, _)| last + 1);
     after_last.or(log.read.purged.as_ref().map(|(purged, _)| purged + 1))

@@ -29,13 +29,13 @@ pub struct Network {
     pub(crate) world: Arc<World>,
 }
 
-/// Identifies one direction of a connection. It consists of the connection's number and a flag that is true for the
-/// direction from the accepting node to the connecting node.
+/// Identifies one direction of a connection, as `(connection number, is_reverse)`. The reverse direction carries data
+/// back to the node that opened the connection.
 pub type PipeId = (u64, bool);
 
 /// An MTU so small that even the status requests between nodes are dropped.
 pub const SMALL_MTU_BYTES: usize = 1_400;
-/// An MTU that suffices for status requests, but not for the workload's large entries.
+/// An MTU that lets status requests through, but drops packets that carry large entries.
 pub const LARGE_MTU_BYTES: usize = 1_900;
 
 /// What a firewall does with connections.
@@ -67,7 +67,7 @@ pub(crate) struct NetworkState {
     firewall: BTreeMap<(u64, u64), Rule>,
     /// Directed links on which nothing arrives.
     pub(crate) cut: BTreeSet<(u64, u64)>,
-    /// Directed links that drop large packets, with the size of the largest packet that passes.
+    /// The maximum packet size for each `(from, to)` link that has a limit. Larger packets are dropped.
     mtu_bytes: BTreeMap<(u64, u64), usize>,
     /// The default one-way latency between two nodes.
     distance: Duration,
@@ -97,8 +97,8 @@ impl NetworkState {
             || matches!(self.firewall.get(&(from, to)), Some(Rule::Drop | Rule::DropNew))
     }
 
-    /// Whether the next packet in a pipe is currently being dropped. It is retransmitted until it arrives, and later
-    /// packets wait behind it.
+    /// Whether a fault currently blocks the pipe's next packet. As in TCP, that packet arrives once the fault ends, and
+    /// later packets wait behind it.
     pub(crate) fn is_blocked(&self, id: PipeId) -> bool {
         let Some(pipe) = self.pipes.get(&id) else { return false };
         let link = (pipe.from, pipe.to);
@@ -117,19 +117,19 @@ impl NetworkState {
     }
 }
 
-/// Returns a node's peer address after it has changed its address `moves` times.
+/// Returns the peer address of `node`. `moves` is the number of times that the node has changed its address.
 pub fn address(node: u64, moves: u64) -> String {
     format!("node-{node}.{moves}:1")
 }
 
-/// Resolves an [`address`]. The IP address encodes the node, and the port encodes its number of address changes.
+/// Resolves an [`address`] to `10.0.0.<node>:<moves>`.
 fn resolve(address: &str) -> Option<SocketAddr> {
     let (name, _) = address.strip_prefix("node-")?.split_once(':')?;
     let (node, moves) = name.split_once('.')?;
     Some(([10, 0, 0, node.parse().ok()?], moves.parse().ok()?).into())
 }
 
-/// Parses a resolved address into its node and that node's number of address changes.
+/// Parses `10.0.0.<node>:<moves>` into `(node, moves)`.
 fn parse_resolved(address: &str) -> Option<(u64, u64)> {
     let address: SocketAddrV4 = address.parse().ok()?;
     Some((address.ip().octets()[3].into(), address.port().into()))
@@ -143,7 +143,7 @@ pub enum NameServers {
     Slow,
     /// No server responds, so a lookup fails after 20 s.
     Silent,
-    /// A lookup fails at once, with an unknown name.
+    /// A lookup fails immediately with an "unknown name" error.
     Failing,
 }
 
@@ -204,8 +204,8 @@ impl Network {
         Listener { incoming, lifecycle }
     }
 
-    /// Disconnects the process on `node`. Its connections are normally closed. After a power loss they just stop
-    /// responding, so the peers are not notified.
+    /// Disconnects the process on `node`. A normal kill closes its connections. A power cut (`without_power`) leaves
+    /// them open but unresponsive.
     pub fn kill(&self, node: u64, without_power: bool) {
         let mut state = lock(&self.state);
         state.listeners.remove(&node);
@@ -219,7 +219,7 @@ impl Network {
         }
     }
 
-    /// Assigns a new address to a node, which uses it from its next start.
+    /// Gives `node` a new address. The node uses that address after its next start.
     pub fn relocate(&self, node: u64) {
         *lock(&self.state).moves.entry(node).or_default() += 1;
     }
@@ -262,7 +262,7 @@ impl Network {
         self.block_all_to(node, Rule::Drop);
     }
 
-    /// Rejects all connections to `node` at once, as if its process had exited, until [`Self::accept`] is called.
+    /// Refuses every connection to `node`, as if its process had exited. [`Self::accept`] ends this fault.
     pub fn reject(&self, node: u64) {
         self.block_all_to(node, Rule::Reject);
     }
@@ -402,5 +402,5 @@ impl Accept for Listener {
     }
 }
 
-/// Data in transit: for each packet, when it arrives, and its bytes.
+/// The packets in transit, each as `(arrival time, bytes)`.
 pub(crate) type Packets = VecDeque<(Instant, Vec<u8>)>;

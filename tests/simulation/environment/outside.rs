@@ -1,4 +1,4 @@
-//! The route from a node to an external service. It adds latency, and loses requests or responses during an outage.
+//! The route from a node to an external service. It delays every message. During an outage, it also loses messages.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,8 +18,8 @@ const DELAY_MS_MAX: u64 = 60;
 /// Time after which a node stops waiting for a lost message.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A special end time for an outage that never ends and loses every message. An outage with any other end time loses
-/// only half of the messages.
+/// The end time of a permanent outage. A permanent outage loses every message, whereas a temporary one loses about
+/// half.
 pub const FOREVER: Duration = Duration::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

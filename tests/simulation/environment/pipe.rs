@@ -1,4 +1,4 @@
-//! One direction of a simulated connection, and the connection's two ends.
+//! A simulated connection consists of one [`Pipe`] for each direction and one [`Socket`] at each end.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -21,7 +21,7 @@ const BYTES_MAX: usize = 256 * 1024;
 pub struct Pipe {
     pub from: u64,
     pub to: u64,
-    /// Whether the machine at one end has lost power, so that it sends and receives nothing more.
+    /// Whether the machine at either end has lost power.
     pub is_silent: bool,
     packets: Packets,
     bytes: usize,
@@ -34,7 +34,7 @@ pub struct Pipe {
     is_broken: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    /// Number of connection ends that still use this pipe.
+    /// Number of sockets that still use this pipe.
     ends: u8,
 }
 
@@ -77,7 +77,8 @@ impl Pipe {
         self.wake();
     }
 
-    /// Handles the exit of the process on `node`.
+    /// Closes `node`'s end of the pipe. `silently` simulates a power cut instead: the pipe stays open, but discards new
+    /// data.
     pub fn end_at(&mut self, node: u64, silently: bool) {
         if silently {
             self.is_silent = true;
@@ -95,7 +96,7 @@ pub struct Socket {
     network: Network,
     reads: PipeId,
     writes: PipeId,
-    /// A timer until the next packet arrives.
+    /// A timer that fires when the next packet arrives.
     arrival: Option<Pin<Box<Sleep>>>,
     /// The lifecycle of the process that owns this socket.
     lifecycle: Option<Arc<Lifecycle>>,

@@ -52,7 +52,7 @@ impl ProcessState {
         Self { disk, lifecycle, flushed, corruption_monitor: CorruptionMonitor::default() }
     }
 
-    /// Returns a handle to the index up to which the state is durable.
+    /// Returns a handle that tracks the last Raft index whose state changes are durable.
     pub fn flushed(&self) -> Flushed {
         self.flushed.clone()
     }

@@ -21,7 +21,7 @@ use crate::invariants::trees;
 pub const NEVER_REJECTS: &str = "an honest witness never has to reject a checkpoint";
 pub const NAME: &str = "witness.example";
 
-/// The size and root hash of the last Merkle tree that the witness cosigned for each log, keyed by the log's origin.
+/// Maps each log's name (its origin) to the size and root hash of its latest cosigned Merkle tree.
 #[derive(Default)]
 pub struct Cosigned(BTreeMap<String, (u64, Hash)>);
 

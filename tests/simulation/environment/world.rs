@@ -70,14 +70,14 @@ pub struct Plan {
     pub sync_ms_max: u64,
     /// Whether long-lasting faults follow the short ones.
     pub has_lasting_faults: bool,
-    /// The only node whose configuration file specifies the audit retention that the cluster must adopt. See
-    /// `invariants/settings.rs`.
+    /// The id of the node that is configured with the longest audit retention. The cluster must adopt that retention.
+    /// See `invariants/settings.rs`.
     pub node_with_retention: u64,
-    /// Minimum one-way latency between two nodes. If it is not 0, the nodes keep several proposals in flight at once.
+    /// The minimum one-way latency between two nodes.
     pub distance: Duration,
     /// Whether the run also tests the signing, witnessing and erasure of audit logs.
     pub has_evidence: bool,
-    /// Age at which entries move to the archive. `None` if there is no archive, in which case no entry expires.
+    /// The age at which audit entries move to the archive. `None` disables both archiving and expiry.
     pub retention_ms: Option<u64>,
 }
 
@@ -88,7 +88,7 @@ pub struct Violation {
     pub details: String,
 }
 
-/// A running hash of all events, which shows whether two runs were identical.
+/// A running hash of all events. Comparing the hashes of two runs shows whether the runs were identical.
 struct Trace {
     hash: DefaultHasher,
     events: u64,
@@ -148,7 +148,7 @@ impl World {
         clock::true_ms(self.now())
     }
 
-    /// Creates a separate generator, so that the random numbers that one component draws do not affect the others.
+    /// Creates a random number generator for one component. Drawing from it does not affect any other component.
     pub fn fork_rng(&self) -> StdRng {
         StdRng::seed_from_u64(lock(&self.rng).random())
     }
@@ -171,7 +171,8 @@ impl World {
         self.record_event(format_args!("{kind}: {event}"));
     }
 
-    /// Ignores violations of `invariant`, for a fault that is known to cause them.
+    /// Ignores violations of `invariant` from now on. Call this before injecting a fault that is expected to violate
+    /// it.
     pub fn tolerate(&self, invariant: &'static str) {
         lock(&self.tolerated).push(invariant);
     }
@@ -200,7 +201,7 @@ impl World {
         }
     }
 
-    /// Returns the hash and the number of all events so far.
+    /// Returns `(hash, count)` for the events recorded so far.
     pub fn trace(&self) -> (u64, u64) {
         let trace = lock(&self.trace);
         (trace.hash.finish(), trace.events)

@@ -29,8 +29,8 @@ use crate::run::in_simulated_time;
 use crate::scenarios::health::{Cluster, run_scenario};
 use crate::workload;
 
-/// Time allowed for detecting corruption. Undetected corruption is then undone, as if a compaction had replaced the
-/// file.
+/// How long to wait for a node to detect corruption. After this timeout, the simulation undoes the corruption, as if a
+/// compaction had replaced the file.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a corrupt node may take to rebuild its data from its peers.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(120);
@@ -54,7 +54,7 @@ const KINDS: [CorruptionKind; 4] = [
 ];
 
 impl Disk {
-    /// Reports the corruption and returns an error if `part` is corrupt.
+    /// If `part` is corrupt, notifies `corruption_monitor` and returns an error.
     pub(crate) fn check(
         &self,
         part: DiskPart,
@@ -70,7 +70,8 @@ impl Disk {
 }
 
 impl Operator {
-    /// Corrupts the files of the node at `position`, while the node at `lagging` falls behind or loses its disk.
+    /// Corrupts the files of `hosts[position]` while `hosts[lagging]` is behind. With a probability of 70%, corrupts
+    /// the leader instead.
     pub async fn corrupt_files(mut self, mut position: usize, mut lagging: usize) {
         if !self.wait_until_healthy().await {
             return;
@@ -100,8 +101,8 @@ impl Operator {
             CorruptionKind::Rows(part) => *lock(&host.disk.corrupt_part) = Some(part),
             CorruptionKind::Snapshot => {
                 snapshot.iter().for_each(|file| flip_bit(file));
-                // Also wipe the lagging node, so that it needs a snapshot. This is safe only for this kind of
-                // corruption, because the corrupt node's Raft log and state are intact and it can still vote.
+                // Wipe the lagging node, so that it needs a snapshot. The cluster keeps its majority, because a corrupt
+                // snapshot does not stop `host` from voting.
                 self.wipe(lagging);
             }
             CorruptionKind::Unopenable => {}
@@ -133,8 +134,8 @@ impl Operator {
         fs::remove_dir_all(host.dir().join("quarantine/1")).is_ok()
     }
 
-    /// Waits for the node to detect the corruption, then marks its data as untrusted and stops it, as the real server
-    /// does. Returns false if the corruption is not detected.
+    /// Waits for the node to detect the corruption. Then marks the data directory as untrusted and stops the node, as
+    /// the real server does. Returns false if the corruption is not detected.
     async fn handle_corruption(&self, host: &Host, kind: CorruptionKind) -> bool {
         let Some(process) = host.process() else { return false };
         let (node, quarantine) = (&process.node, Quarantine::new(host.dir()));
@@ -166,7 +167,7 @@ fn is_leader(host: &Host) -> bool {
     host.process().is_some_and(|it| matches!(it.node.leadership(), Leadership::Local { .. }))
 }
 
-/// Returns the path of the rows file of the newest snapshot in a data directory.
+/// Finds the newest snapshot in the directory `data`, and returns the path of its `rows` file.
 fn newest_snapshot(data: &Path) -> Option<PathBuf> {
     let names = fs::read_dir(data.join("snapshots")).ok()?.flatten();
     let newest = names.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok()).max()?;
@@ -182,8 +183,8 @@ fn flip_bit(file: &Path) {
     }
 }
 
-/// Starts a cluster without random faults, and runs `scenario` under a steady load of writes. Before that, it writes
-/// until every node has purged part of its Raft log, so that an empty node can catch up only from a snapshot.
+/// Runs `scenario` on a cluster with a steady write load and no random faults. First waits until every node has purged
+/// part of its Raft log, so that a wiped node can catch up only from a snapshot.
 fn run_with_operator<F: Future<Output = ()>>(
     scenario: impl FnOnce(Operator) -> F + Send + 'static,
 ) {
@@ -218,7 +219,7 @@ fn run_with_operator<F: Future<Output = ()>>(
     assert!(violation.is_none(), "{violation:?}");
 }
 
-/// Sends a check to `host`, and returns whether it was acknowledged.
+/// Sends a rate limit check to `host` as a test write. Returns whether the write was acknowledged.
 async fn write(host: &Host) -> bool {
     let Some(process) = host.process() else { return false };
     process.proposer.check(None, workload::count_check(0)).await.is_ok()

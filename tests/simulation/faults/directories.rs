@@ -7,9 +7,9 @@
 //! Other nodes are killed at the same time, so the cluster could lose acknowledged writes if it trusted the changed
 //! directory.
 //!
-//! A node detects that it runs on an old copy because its peers remember how far it had progressed. Detection fails
-//! only if the leader alone knew of that progress and is down too. The planted bug `forgets_peer_progress` disables
-//! this detection, to show that the simulation notices the resulting data loss.
+//! Nodes remember each other's progress, so a node learns from its peers that its directory is an old copy. The old
+//! copy goes undetected only if the leader is down and no other peer saw the lost progress. The planted bug
+//! `forgets_peer_progress` disables the detection, to show that the simulation notices the resulting data loss.
 
 use std::io;
 use std::sync::Arc;
@@ -34,27 +34,27 @@ const REPORT_DELAY: Duration = Duration::from_secs(2);
 const POLLS_MAX: u32 = 200;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A change to a data directory that its node must reject at startup.
+/// A way to damage a data directory. The node must then refuse to start.
 #[derive(Clone, Copy, Debug)]
 pub enum DirectoryFault {
     Lost(DiskPart),
-    /// The directory is replaced by that of the host at this position.
+    /// The directory is replaced by a copy from another host. The value is that host's index in `hosts`.
     CopiedFrom(usize),
 }
 
-/// A simulated operator who stops machines and manipulates their data directories.
+/// A simulated operator who stops hosts and manipulates their data directories.
 pub struct Operator {
     pub world: Arc<World>,
     pub hosts: Arc<Vec<Host>>,
     pub network: Network,
     pub rng: StdRng,
-    /// Excludes other operators, who could otherwise restart a machine that this operator has stopped.
+    /// Ensures that only one `Operator` exists at a time. A second one could restart a host that must stay down.
     pub _guard: OwnedMutexGuard<()>,
 }
 
 impl Operator {
-    /// Corrupts the data directory of the node at `position`. The node must reject it, and then restarts with an empty
-    /// directory.
+    /// Corrupts the data directory of `hosts[position]` and checks that the node refuses to start. Then wipes the
+    /// directory and restarts the node.
     pub async fn corrupt_directory(
         mut self,
         position: usize,
@@ -75,7 +75,7 @@ impl Operator {
         self.restart_staggered(position, others).await;
     }
 
-    /// Restores the disk of the node at `position` to a copy from before its last start.
+    /// Copies the disk of `hosts[position]`, restarts the node and lets it run. Then rolls the disk back to the copy.
     pub async fn roll_back(mut self, position: usize, lagging: usize) {
         let copy = self.hosts[position].disk.copy();
         let id = self.hosts[position].id;
@@ -95,11 +95,11 @@ impl Operator {
         self.restart_staggered(position, others).await;
     }
 
-    /// Clones the machine of the node at `position`, and runs both machines until one detects that the other has
-    /// superseded it.
+    /// Clones `hosts[position]`, so that two processes have the same node id. Both run until the older process detects
+    /// the newer one.
     ///
-    /// Then kills all nodes, and restarts the original machine and the node at `lagging` before the rest. These two may
-    /// both lack acknowledged writes, which would be lost if they elected a leader.
+    /// Then kills the clone, and keeps only `hosts[position]` and `hosts[lagging]` running for a while. Both may lack
+    /// acknowledged writes, so electing either as leader could lose data.
     pub async fn run_twice(mut self, position: usize, lagging: usize) {
         if !self.wait_until_healthy().await {
             return;
@@ -126,8 +126,7 @@ impl Operator {
                 self.world.violate("the older of two processes of the same node exits", details);
             }
         }
-        // Wait for the newer process to poll its peers again, so that all of them know about both processes. Otherwise
-        // the only peer that knows could be killed below.
+        // Give every peer time to learn about the newer process, because some peers are killed below.
         sleep(REPORT_DELAY / 4).await;
         let others = self.fail_one(position, lagging).await;
         clone.retire();
@@ -159,8 +158,8 @@ impl Operator {
             .collect()
     }
 
-    /// Starts the node at `position`, and starts `others` after a pause. During the pause, only that node and the
-    /// lagging node run. They are a majority but may lack acknowledged writes, which must not be lost.
+    /// Starts `hosts[position]`, pauses, and then starts `others`. The caller has already started the lagging node, so
+    /// a majority with stale data runs during the pause. The cluster must still keep every acknowledged write.
     async fn restart_staggered(&mut self, position: usize, others: Vec<usize>) {
         self.hosts[position].release().await;
         sleep(self.random_pause()).await;
@@ -216,8 +215,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Restarts all nodes, or a single one, at new addresses. If a single node moves, only its own configuration lists
-    /// the new address.
+    /// Restarts the hosts at `positions` with new addresses. The configuration files of the other hosts are not
+    /// updated.
     pub async fn relocate(mut self, positions: Vec<usize>) {
         self.world.record_fault("new address", format_args!("{} nodes", positions.len()));
         for position in &positions {

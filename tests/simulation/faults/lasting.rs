@@ -1,8 +1,8 @@
 //! Injects long-lasting faults into a minority of the voters. The invariant is that the healthy, connected majority
 //! keeps serving requests:
 //!
-//! - At any time, a majority of the nodes has acknowledged a write within [`PAUSE_MAX`].
-//! - No node reports itself as ready for [`PAUSE_MAX`] without acknowledging a write.
+//! - At all times, more than half of the nodes have each acknowledged a write within the last [`PAUSE_MAX`].
+//! - A node that stays ready for [`PAUSE_MAX`] must acknowledge a write during that time.
 //! - The Raft term grows by at most [`TERMS_MAX`] for each faulty node, and not at all if the leader is healthy.
 
 use std::collections::BTreeSet;
@@ -24,8 +24,8 @@ use crate::environment::world::{World, lock};
 use crate::history::{Request, Response};
 use crate::invariants::liveness::{OBSERVER, RECOVERY_TIMEOUT};
 
-/// The longest allowed pause in acknowledged writes. If the leader is faulty, it is multiplied by the number of faulty
-/// nodes, because each of them may become the leader in turn and have to be replaced.
+/// The longest allowed gap between acknowledged writes. If the leader is faulty, this much time is allowed for each
+/// faulty node, because the faulty nodes may lead one after another.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The number of Raft terms that one election may take, allowing for a few split votes.
 const TERMS_MAX: u64 = 4;
@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay between a node's response and the next write sent to it.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Injects long-lasting faults chosen by the seed, checks that the healthy majority keeps serving, and heals them.
+/// Injects random long-lasting faults, checks that the healthy majority keeps serving, and then heals the faults.
 ///
 /// # Errors
 /// If the invariant does not hold.
@@ -96,8 +96,7 @@ struct Faults<'a> {
 }
 
 impl Faults<'_> {
-    /// Randomly injects DNS failures and higher latency. These faults affect all nodes, but must not make any
-    /// unavailable.
+    /// Randomly injects DNS failures and higher latency into the whole cluster. Every node must tolerate these faults.
     fn inject_global(&mut self) {
         if self.rng.random_ratio(1, 3) {
             let kinds = [NameServers::Slow, NameServers::Silent, NameServers::Failing];
@@ -160,8 +159,8 @@ impl Faults<'_> {
         }
     }
 
-    /// Chooses random directed links between node `id` and some or all of its peers. The links are outgoing, incoming,
-    /// or both.
+    /// Returns the (from, to) links between node `id` and randomly chosen peers. The direction is also random:
+    /// outgoing, incoming or both.
     fn random_links(&mut self, id: u64) -> Vec<(u64, u64)> {
         let others = self.hosts.iter().map(|host| host.id).filter(|other| *other != id);
         let mut others: Vec<u64> = others.collect();

@@ -31,7 +31,7 @@ pub enum Plan {
     GrowAndShrink { joining: [usize; 2], leaving: [usize; 2] },
 }
 
-/// Executes a membership change. It stays incomplete if the cluster does not confirm one of its steps.
+/// Executes `plan`. If the cluster does not confirm a step, the membership change is left incomplete.
 pub async fn execute(world: Arc<World>, hosts: Arc<Vec<Host>>, mut rng: StdRng, plan: Plan) {
     let mut steps = Steps { world: &world, hosts: hosts.clone(), rng: &mut rng };
     match plan {
@@ -71,7 +71,8 @@ pub struct Steps<'a> {
 }
 
 impl Steps<'_> {
-    /// Adds a new machine and makes it a voter. Returns false if the cluster has not confirmed that.
+    /// Adds `hosts[position]` to the cluster and promotes it to a voter. Returns whether the cluster confirmed both
+    /// steps.
     pub async fn add_voter(&mut self, position: usize, instead_of: Option<u64>) -> bool {
         self.hosts[position].enlist();
         let (hosts, id) = (self.hosts.clone(), self.hosts[position].id);
@@ -113,8 +114,8 @@ impl Steps<'_> {
     }
 }
 
-/// Waits until the cluster has reported the same members for several seconds, then starts those members and retires all
-/// other machines. Call this after the last fault.
+/// Waits until the membership has been stable for several seconds. Then starts the hosts that are members, and stops
+/// all other hosts permanently. Call this after the last fault.
 ///
 /// # Errors
 /// If this takes longer than [`RECOVERY_TIMEOUT`].

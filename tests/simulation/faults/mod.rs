@@ -107,7 +107,7 @@ impl Faults {
         Duration::from_millis(self.rng.random_range(from_ms..=to_ms))
     }
 
-    /// Returns the positions of the hosts that belong to the cluster.
+    /// Returns the indexes in `hosts` of the cluster's members.
     fn enlisted(&self) -> Vec<usize> {
         (0..self.hosts.len()).filter(|position| self.hosts[*position].is_enlisted()).collect()
     }
@@ -183,7 +183,8 @@ impl Faults {
         self.cut(links, duration);
     }
 
-    /// Rejects all connections to one node, so that its peers consider it dead even if it leads.
+    /// Temporarily rejects all connections to a random node, so that its peers consider it dead. The node may be the
+    /// leader.
     fn reject(&mut self) {
         let position = self.random_host();
         let (id, duration) = (self.hosts[position].id, self.random_duration(10, 2_000));
@@ -298,7 +299,8 @@ impl Faults {
         self.membership_tasks.spawn(membership::execute(world, hosts, rng, plan));
     }
 
-    /// Returns an operator for the machines, unless one is already at work.
+    /// Creates an [`Operator`], the helper that stops hosts and tampers with their disks. Returns `None` if another
+    /// fault is still using one.
     fn operator(&self) -> Option<Operator> {
         let guard = self.operator_lock.clone().try_lock_owned().ok()?;
         let (world, hosts) = (self.world.clone(), self.hosts.clone());
@@ -319,8 +321,8 @@ impl Faults {
         (enlisted[one], enlisted[other])
     }
 
-    /// Corrupts a node's data directory. The node then loses all its data, so this fault is skipped unless all nodes
-    /// are healthy and can replace that data.
+    /// Corrupts a node's data directory. The node must then fetch all data from its peers, so this fault runs only if
+    /// every node is healthy.
     fn corrupt_directory(&mut self) {
         let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
@@ -332,16 +334,16 @@ impl Faults {
         self.restart_tasks.spawn(operator.corrupt_directory(position, another, fault));
     }
 
-    /// Restores an old copy of a node's disk. No other fault starts meanwhile, because the rollback can be detected
-    /// only if the node was first able to report its progress to its peers.
+    /// Rolls a node's disk back to an old copy. No other fault starts meanwhile, because the peers must learn the
+    /// node's latest progress in order to detect the rollback.
     async fn roll_back(&mut self) {
         let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
         operator.roll_back(position, another).await;
     }
 
-    /// Corrupts a node's files. No other fault starts meanwhile, because the node discards its data and needs its peers
-    /// to rebuild it.
+    /// Corrupts a node's files. No other fault starts meanwhile, because the node needs healthy peers to rebuild its
+    /// data.
     async fn corrupt_files(&mut self) {
         let Some(operator) = self.operator().filter(|_| self.is_healthy()) else { return };
         let (position, another) = self.two_positions();
@@ -358,9 +360,8 @@ impl Faults {
 
     /// Restarts nodes at other addresses.
     fn relocate(&mut self) {
-        // Nodes that joined later are missing from the other nodes' configuration files. If such a node and its peers
-        // all changed addresses before the Raft log recorded the change, they could not find each other. So if the
-        // cluster has such a node, change addresses only while all nodes are ready.
+        // If a node has been added to the cluster, change addresses only while all nodes are ready. The added node is
+        // missing from its peers' configuration files, so it could lose contact with the peers when they move.
         let are_all_listed = self.enlisted().iter().all(|at| self.hosts[*at].id <= NODES);
         let operator = self.operator().filter(|_| are_all_listed || self.are_all_ready());
         let Some(operator) = operator else { return };
@@ -383,8 +384,8 @@ impl Faults {
         });
     }
 
-    /// Wipes a node's disk. This fault is skipped unless all nodes are healthy. A write may be stored on only two
-    /// disks, so wiping one while another is being rebuilt could lose that write permanently.
+    /// Wipes a node's disk, but only if all nodes are healthy. If another node were still recovering, this disk might
+    /// hold the only copy of an acknowledged write.
     fn wipe(&mut self) {
         if !self.is_healthy() {
             return;

@@ -1,5 +1,5 @@
-//! Known bugs that can be planted in a run, to show that the simulation detects them. They are implemented in the
-//! simulated environment, so the production code contains none of them.
+//! Known bugs that can be planted in a run, to show that the simulation detects them. The bugs are implemented in the
+//! simulated environment, not in the production code.
 
 use std::io;
 use std::sync::Arc;
@@ -27,18 +27,18 @@ pub struct Planted {
     pub debits_twice: bool,
     /// A node that believes it is the leader reads its local state without confirming with a majority.
     pub reads_without_quorum: bool,
-    /// Nodes do not remember how far their peers had progressed. A node whose disk was rolled back to an old copy then
-    /// goes unnoticed, so acknowledged entries can be lost.
+    /// Nodes forget how far each peer's Raft log had advanced. If a peer's disk is rolled back to an old copy, no node
+    /// notices, so acknowledged entries can be lost.
     pub forgets_peer_progress: bool,
     /// When a follower asks whether the leader is down, its peers always agree. One follower that cannot reach a
     /// healthy leader can then start an election.
     pub trusts_single_suspicion: bool,
-    /// Nodes do not report which peers they can reach. A leader that cannot commit then finds no better-connected node
-    /// to hand over to, and never steps down.
+    /// Nodes do not report which peers they can reach. As a result, a stalled leader finds no better-connected
+    /// successor, and never steps down.
     pub never_steps_down: bool,
     /// The leader's audit log checkpoints lack the signatures of the other nodes.
     pub signs_alone: bool,
-    /// No node replies to a request for its signature.
+    /// Nodes never reply when they are asked to cosign an audit log checkpoint.
     pub never_cosigns: bool,
     /// The Raft log's files keep purged entries, so redacted text stays on disk.
     pub keeps_purged_entries: bool,
@@ -69,7 +69,7 @@ impl Planted {
         if self.forgets_sessions {
             let state = (leader, Arc::new(AtomicU64::new(0)));
             router.register(FORWARD, &state, async |(leader, opened), from, group| {
-                // Use a new node id each time, because a second session of the same node would close the first.
+                // Use a unique fake node id, because a node can have only one open session.
                 let node = from * 1_000_000 + opened.fetch_add(1, Ordering::Relaxed);
                 Ok(submit_in_new_session(&leader, node, group).await)
             });
@@ -112,7 +112,7 @@ impl Planted {
     }
 }
 
-/// Returns the reply of `router` to a call from node `from`.
+/// Passes `request` to `router` as if node `from` had sent it, and returns the reply.
 async fn call_router<Q: Message, R: Message>(
     router: &Router,
     from: u64,

@@ -27,11 +27,11 @@ pub const FINISHES: &str = "archiving finishes";
 /// How long an entry may stay in the cluster after its retention ends. This allows for the leader's 10 s pause after
 /// each failed attempt to archive.
 const ARCHIVING_MAX: Duration = Duration::from_secs(40);
-/// How far the cluster's clock may be from the true time, unless it has jumped.
+/// The maximum difference between the cluster's clock and the true time, not counting injected clock jumps.
 const CLOCK_ERROR_MS: u64 = 2_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The entries that a fault may have destroyed, as pairs of shard number and index.
+/// The audit entries that an injected fault may have destroyed, each as (shard number, index in the shard).
 pub type AllowedLosses = BTreeSet<(u64, u64)>;
 
 /// Decompresses as much of `file` as possible. The flag is true if the whole file was decompressed.
@@ -46,8 +46,8 @@ fn read(file: &[u8]) -> Option<ParsedBundle> {
     trees::read_bundle(&text).ok().filter(|_| is_complete)
 }
 
-/// Exempts the expired entries in `file` from the check for data loss. Call this when a fault destroys a file that a
-/// node has already verified, because the cluster may since have deleted those entries from its own storage.
+/// Records that the expired entries in `file` are allowed to be lost, because the cluster may already have deleted its
+/// own copies. Call this when a fault destroys an archive file that a node has verified.
 pub fn allow_loss(world: &World, file: &[u8]) {
     let (Some(lines), Some(retention_ms)) = (read(file), world.plan.retention_ms) else { return };
     let now_ms = world.true_ms() + CLOCK_ERROR_MS;
@@ -57,8 +57,8 @@ pub fn allow_loss(world: &World, file: &[u8]) {
     lock(&world.allowed_losses).extend(due.map(|item| (shard, item.index)));
 }
 
-/// Returns the position and time of each audit entry, and whether the cluster still stores it. The ledger and the usage
-/// logs are omitted, because the audit retention does not apply to them.
+/// Returns the position and time of each audit entry, and whether the cluster still stores it. Entries that are exempt
+/// from the retention period (ledger events and usage records) are omitted.
 async fn entries(world: &World, hosts: &[Host]) -> Result<Vec<((u64, u64), u64, bool)>, String> {
     let process = hosts.iter().find_map(Host::process).ok_or("no node is running")?;
     // List the entries before taking the snapshot, so that an entry missing from the snapshot must have been deleted.
@@ -78,9 +78,8 @@ async fn entries(world: &World, hosts: &[Host]) -> Result<Vec<((u64, u64), u64, 
 
 /// Resumes the expiry of audit entries after a disaster recovery.
 ///
-/// If the surviving node's configuration file requests a retention lock, the recovered cluster pauses expiry until an
-/// operator confirms the settings. This function confirms them only in that case, so that an unexpected pause still
-/// fails the run.
+/// If the surviving node's configuration file sets `retention_locked`, expiry is paused until an operator confirms the
+/// settings. This function sends that confirmation.
 async fn resume_expiry(world: &World, hosts: &[Host]) -> Result<(), Box<dyn Error>> {
     if !world.faults().contains_key("recovery") {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Invariant: each customer's statements and balance match what was acknowledged to the billing clients.
+//! Invariant: each customer's statements and balance match the requests that the cluster acknowledged.
 //!
 //! - Every acknowledged debit, commit and refund is billed once, in the billing period of the usage. Nothing else is
 //!   billed, except that a debit with an unknown outcome may be billed once.
@@ -26,8 +26,7 @@ use crate::invariants::liveness::RECOVERY_TIMEOUT;
 
 pub const INVARIANT: &str = "bills match the acknowledged requests";
 
-/// The billing situations that must each occur at least once across the default seeds. Otherwise the invariant could
-/// pass merely because a situation was never tested.
+/// The billing situations that the simulation must cover. Each must occur in at least one run of the default seeds.
 pub const REQUIRED_CASES: [&str; 15] = [
     "statements",
     "corrected-statements",
@@ -48,7 +47,7 @@ pub const REQUIRED_CASES: [&str; 15] = [
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The billing clients' records of a run.
+/// The expected account of each customer, and the billing situations that the run has covered.
 #[derive(Default)]
 pub struct BillingRecords {
     accounts: BTreeMap<&'static str, ExpectedAccount>,
@@ -56,7 +55,7 @@ pub struct BillingRecords {
     pub cases: BTreeMap<String, u64>,
 }
 
-/// The sums of one customer's acknowledged requests. Each array has one element per billing period.
+/// The total amounts in one customer's acknowledged requests. Each array has one element per billing period.
 #[derive(Debug, Default)]
 pub struct ExpectedAccount {
     pub granted: u64,
@@ -74,7 +73,7 @@ pub struct ExpectedAccount {
 #[derive(Clone, Copy, Debug)]
 pub struct Charge {
     pub cost: u64,
-    /// The cluster's time of the debit or the reservation, in ms since the Unix epoch.
+    /// When the debit or the reservation was made, in ms since the Unix epoch on the cluster's clock.
     pub at_ms: u64,
 }
 
@@ -183,8 +182,7 @@ fn check_usage(
 
         let mut overage_max = total.saturating_sub(plan.allowance);
         if !plan.is_soft {
-            // A hard limit denies any debit beyond the allowance and the credits. Commits of reservations are never
-            // denied, so they are the only possible source of overage.
+            // Under a hard limit, only the commit of a reservation can cause overage. A debit would be denied instead.
             overage_max = overage_max.min(expected.committed[index]);
         }
         if !(0..=overage_max.cast_signed()).contains(&statement.overage) {
@@ -225,7 +223,8 @@ fn check_credits(expected: &ExpectedAccount, periods: &[Period]) -> Result<(), S
     expect_equal("the closing balance", balance, expected_balance(expected, periods)?)
 }
 
-/// Checks the amounts that a new request could spend, to detect reserved costs that were never released.
+/// Checks that the whole balance and the unused allowance are available to spend. This detects reserved costs that were
+/// never released.
 fn check_balance(
     customer: &Customer,
     expected: &ExpectedAccount,
@@ -239,7 +238,8 @@ fn check_balance(
     expect_equal("the remaining amount", available.remaining, balance + unused_allowance)
 }
 
-/// Computes the balance from the acknowledged grants and from usage that [`check_usage`] has verified.
+/// Returns the granted credits minus the spent credits. The spent credits are computed from the statements, so verify
+/// the statements with [`check_usage`] first.
 fn expected_balance(expected: &ExpectedAccount, periods: &[Period]) -> Result<u64, String> {
     let mut spent = 0;
     for Period { statement, .. } in periods {
@@ -284,7 +284,7 @@ async fn wait_for_statement(process: &Process, customer: &Customer) -> Result<Ve
     Err(format!("{} has no statement for the first period", customer.name))
 }
 
-/// Reads the customer's balance and remaining amount as an application would, with a check that costs nothing.
+/// Sends a zero-cost check to read the customer's balance and remaining limit.
 async fn read_available(process: &Process, customer: &Customer) -> Result<LimitDecision, String> {
     let result = process.proposer.check(None, customer.check(0)).await;
     let outcome = result.map_err(|error| error.message)?.outcome;

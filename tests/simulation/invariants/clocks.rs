@@ -1,4 +1,4 @@
-//! Invariants of the cluster's clock, which must hold however wrong the nodes' wall clocks are:
+//! Invariants of the cluster's clock, which must hold even if the nodes' wall clocks are wrong:
 //!
 //! - Data is never deleted before it has really expired.
 //! - The clock never freezes.
@@ -16,10 +16,10 @@ use crate::environment::world::World;
 use crate::history::{Call, History, Request, Response};
 use crate::invariants::liveness::{self, FinalState};
 
-/// How far the time that the cluster uses to delete expired data may be ahead of the true time. This margin allows for
-/// small wall clock errors and network delays. It is far smaller than the injected clock jumps, which are hours long.
+/// The cluster may delete data up to this many ms before its true expiry time. This margin allows for small wall clock
+/// errors and network delays.
 const AHEAD_MS_MAX: u64 = 1_500;
-/// How far the cluster's clock may be off when all wall clocks are right again.
+/// The maximum error of the cluster's clock after all wall clocks have been corrected.
 const OFFSET_MS_MAX: u64 = 1_500;
 
 /// Records a violation if the state machine's clock on `node` goes back, or gets so far ahead that data would expire
@@ -89,7 +89,8 @@ pub fn check_advances(first: (Duration, u64), last: (Duration, u64)) -> Result<(
 /// Checks that the cluster's clock is correct after all wall clocks have been corrected.
 ///
 /// If the nodes restarted while their wall clocks were ahead, the cluster's clock is still ahead. In that case, this
-/// function first sets it back as an operator would, and checks that the counts and entries in `end` are unchanged.
+/// function first sets the cluster's clock back, as an operator would. It then checks that the stored counts and
+/// entries still match `end`.
 ///
 /// # Errors
 /// If the clock is off, or data was lost.

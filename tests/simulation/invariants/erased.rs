@@ -1,7 +1,7 @@
 //! Invariant: once a redaction is reported as done, the redacted text is neither on a member's disk nor in the archive.
 //!
-//! Like a real disk, a simulated disk retains purged or truncated entries and overwritten rows. They remain until the
-//! node erases them, and snapshots carry them to other nodes.
+//! Like a real disk, a simulated disk retains purged or truncated entries and overwritten rows. These remnants stay
+//! until the node erases them, and snapshots can copy them to other nodes.
 
 use std::fs;
 use std::path::Path;

@@ -1,7 +1,8 @@
-//! Invariant: a limiter never admits more than its limit in a window, and never denies a check below the limit.
+//! Invariant: a limiter never admits more than its limit in a window, and denies checks only after the limit is
+//! reached.
 //!
-//! Responses are grouped into windows by their reset time. The limiters checked here are never reset by a client, so
-//! their windows must not overlap either.
+//! Responses are grouped into windows by their reset time. A limiter's windows must not overlap, because clients never
+//! reset the limiters that this file checks.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ struct Window {
 }
 
 /// # Errors
-/// If a limiter exceeded its limit, or denied a check below it.
+/// If a limiter admitted more than its limit, or denied a check before the limit was reached.
 pub fn check(history: &History) -> Result<(), String> {
     for key in 0..workload::LIMITERS {
         let (limit, window_ms) = workload::limit_and_window(key);

@@ -1,8 +1,8 @@
 //! Invariant: checks, resets, refunds and reads are linearizable (Herlihy and Wing, 1990).
 //!
 //! This file checks the counters, which are limiters that only count up. Every response reveals the counter's value, so
-//! it suffices to check that the observed values never decrease in real time. Limiters that are also reset or refunded
-//! can decrease, so `search.rs` checks them with a general linearizability search.
+//! it suffices to verify that a later request never sees a lower value. Limiters that are also reset or refunded can
+//! decrease, so `search.rs` checks them with a general linearizability search.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ pub fn check_counters(history: &History) -> Result<(), String> {
 }
 
 /// Checks that a counter never decreases: a request that starts after another has ended must see at least the same
-/// count. A rate limit check increments the counter, so it must see a higher count.
+/// count. If the later request is itself an increment, it must see a higher count.
 fn check_monotonic(key: u64, calls: &[(&Call, u64, bool)]) -> Result<(), String> {
     let mut ended: Vec<(u64, u64, &Call)> = calls
         .iter()
@@ -61,10 +61,10 @@ fn check_monotonic(key: u64, calls: &[(&Call, u64, bool)]) -> Result<(), String>
     Ok(())
 }
 
-/// Checks that every read finds the entries that were acknowledged before it began.
+/// Checks that an audit entry is always found once it has been acknowledged.
 ///
 /// # Errors
-/// If a read misses such an entry.
+/// If a read misses an acknowledged entry.
 pub fn check_reads_of_entries(history: &History) -> Result<(), String> {
     // Clients look up only entries that were already acknowledged, so every lookup must find its entry.
     let acknowledged: BTreeSet<u64> = history.logged().iter().copied().collect();

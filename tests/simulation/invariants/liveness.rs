@@ -1,4 +1,4 @@
-//! Invariant: after the last fault, service returns and all nodes reach the same state, each within a bounded time.
+//! Invariant: within a bounded time after the last fault, all nodes serve requests again and reach the same state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::history::{Request, Response};
 use crate::invariants::reserved::StoredReservations;
 use crate::workload;
 
-/// Maximum time until every node responds again.
+/// How long the nodes may take to recover after the last fault.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The client id under which the history records this module's requests.
@@ -24,14 +24,14 @@ pub const OBSERVER: u64 = 0;
 /// The final state of a cluster.
 pub struct FinalState {
     pub counts: Vec<u64>,
-    /// Each node's stored reservations, and the time on its state machine's monotonic clock.
+    /// One pair for each node: its stored reservations, and its state machine's monotonic time in ms.
     pub reserved: Vec<(StoredReservations, u64)>,
-    /// The audit entries that each node stores.
+    /// One pair for each node: its id, and the audit entries that it stores.
     pub entries: Vec<(u64, Vec<Bytes>)>,
 }
 
-/// Waits until every node admits a check. Returns the simulation time of the last response, and the cluster time in ms
-/// that this response reported.
+/// Waits until every node admits a check. Returns two timestamps for the last check: the simulation time, and the
+/// cluster time in ms.
 ///
 /// # Errors
 /// If that takes longer than [`RECOVERY_TIMEOUT`].

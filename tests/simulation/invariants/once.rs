@@ -43,7 +43,7 @@ pub fn check_counts(history: &History, counts: &[u64]) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks `entries`, the bodies of all of a node's entries from oldest to newest, against the history.
+/// Checks a node's audit entries against the history. `entries` must hold the body of every entry, oldest first.
 ///
 /// # Errors
 /// If an entry is missing, duplicated, out of order, or was never sent.

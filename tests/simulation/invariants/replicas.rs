@@ -1,5 +1,5 @@
-//! Invariant: all replicas make the same writes for the same Raft log index. Each commit is compared with the first
-//! commit seen at that index, including commits that a node repeats after a crash.
+//! Invariant: all replicas make the same writes for the same Raft log index. The first commit seen at an index is the
+//! reference. Every later commit at that index must match, even when a node replays its log after a crash.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,7 +8,7 @@ use tallykeep_machine::Write;
 
 use crate::environment::disk::Commit;
 
-/// The first commit seen at each Raft log index, stored as a hash of the commit and the id of the node that made it.
+/// Maps each Raft log index to the first commit seen there, as (commit hash, node id).
 #[derive(Default)]
 pub struct Replicas {
     commits: BTreeMap<u64, (u64, u64)>,
@@ -29,7 +29,7 @@ impl Replicas {
         Err(format!("node {node} commits {writes} writes at {index} that differ from node {by}'s"))
     }
 
-    /// Returns the number of entries that at least one node has committed.
+    /// Returns the number of Raft log entries that at least one node has committed.
     pub fn entries(&self) -> usize {
         self.commits.len()
     }

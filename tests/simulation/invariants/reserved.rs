@@ -1,8 +1,8 @@
-//! Invariant: a reservation is settled exactly once. A limiter's count is the sum of the committed costs and the open
-//! reservations.
+//! Invariant: no reservation is settled twice, and no acknowledged commit is lost. A limiter's count is the sum of the
+//! committed costs and the open reservations.
 //!
-//! Clients commit some reservations several times, concurrently and at different nodes. Other reservations are never
-//! settled.
+//! Clients commit some reservations several times, concurrently and at different nodes. They abandon other
+//! reservations, which must then expire.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::customers;
 use crate::history::{History, Request, Response};
 use crate::workload::{self, RESERVED_COST, actual_cost};
 
-/// Maximum delay between a reservation's expiry and the tick that processes it, in a healthy cluster.
+/// How long a reservation may remain active after its expiry time, in a healthy cluster.
 const LATE_MS: u64 = 2_000;
 
 /// A node's final state: the count of each limiter, and the reservations by id.
@@ -64,7 +64,7 @@ pub fn check(history: &History, stored: &StoredReservations, now_ms: u64) -> Res
     }
     let mut expected = vec![0; stored.counts.len()];
     for (id, record) in &stored.reservations {
-        // Skip the reservations of metered limits, because `billing.rs` checks them.
+        // Skip the billing clients' reservations, because `billing.rs` checks them.
         if record.namespace == customers::namespace().id() {
             continue;
         }

@@ -1,5 +1,5 @@
-//! A linearizability checker. It searches for a sequential order of one limiter's checks, resets and refunds that would
-//! produce the observed responses. The algorithm is from Wing and Gong, "Testing and verifying concurrent objects"
+//! A linearizability checker. It takes one limiter's checks, resets and refunds, and searches for a sequential order
+//! that explains their responses. The algorithm is from Wing and Gong, "Testing and verifying concurrent objects"
 //! (1993), with Lowe's memoization.
 //!
 //! A request with an unknown outcome may take effect at any time after its start, or never. If several identical
@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 use crate::history::{Call, History, Request, Response};
 use crate::workload;
 
-/// A search is abandoned after this many steps. That does not fail the run, but is counted in its statistics.
+/// A search is abandoned after visiting this many states. An abandoned search does not fail the test.
 const STEPS_MAX: u64 = 300_000;
 
-/// The state of a limiter, as the end time and the count of its current window, or `None` if no window is open. The end
-/// time is `None` until a response reveals it.
+/// A limiter's current window as (end time, count), or `None` if no window is open. The inner `Option` is `None` until
+/// a response reveals the end time.
 type Cell = Option<(Option<u64>, u64)>;
 
 /// A request that may have been applied.
@@ -26,7 +26,7 @@ struct Step<'a> {
 /// Searches for a valid order for each contended limiter. Returns the number of abandoned searches.
 ///
 /// # Errors
-/// If there is no such order.
+/// If no order of a limiter's requests explains the responses.
 pub fn check(history: &History) -> Result<u64, String> {
     let mut abandoned = 0;
     for key in 0..workload::CONTENDED_LIMITERS {
@@ -55,7 +55,7 @@ pub fn check(history: &History) -> Result<u64, String> {
 
 /// Returns whether a valid order exists, or `None` if the search was abandoned.
 fn search(steps: &[Step], limit: u64) -> Option<bool> {
-    // A search state consists of the requests that are not ordered yet and the state of the limiter.
+    // Each search state is a pair: (requests that remain to be ordered, limiter state).
     let start: (Vec<u32>, Cell) = ((0..u32::try_from(steps.len()).ok()?).collect(), None);
     let mut seen = BTreeSet::from([start.clone()]);
     let mut open = vec![start];

@@ -1,5 +1,5 @@
-//! Invariant: a new cluster adopts the longest audit retention in any node's configuration file. After that, no file
-//! changes the cluster's settings, whichever node leads.
+//! Invariant: a new cluster adopts the longest audit retention in any node's configuration file. After that, the
+//! configuration files must not affect the cluster's settings, even when the leader changes.
 //!
 //! To test this, one node's file specifies the long retention that the cluster must adopt. The other nodes get random,
 //! harmful settings at each start, such as a retention of one second. If those settings took effect, the cluster would
@@ -18,7 +18,7 @@ use crate::environment::world::{Plan, World, lock};
 
 const RETENTION_MS: u64 = 90 * 24 * 60 * 60 * 1000;
 
-/// The cluster's settings at the time when expiry of audit entries was first enabled.
+/// The first committed settings that allow audit entries to expire.
 #[derive(Default)]
 pub struct InitialSettings(Option<Settings>);
 
@@ -26,7 +26,7 @@ impl InitialSettings {
     /// Checks any settings that `commit` writes, and remembers the first settings that enable expiry.
     ///
     /// # Errors
-    /// If the commit lets entries expire under incorrect settings.
+    /// If the commit writes incorrect settings that enable expiry.
     pub(crate) fn record(&mut self, plan: &Plan, commit: &Commit) -> Result<(), String> {
         for write in &commit.effects.writes {
             let Write::Put { table: Table::Register, key, value } = write else { continue };

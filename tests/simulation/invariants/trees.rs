@@ -1,7 +1,8 @@
 //! Invariant: an audit log is never rewritten. Its signed checkpoints are consistent with each other and with the
-//! Merkle tree heads in the audit ledger.
+//! Merkle tree heads in the audit ledger (an internal log that records the tree heads of the other logs).
 //!
-//! Each checkpoint and tree head must match the Merkle root of the entries as they were first written to a disk.
+//! The simulation records each entry when a node first writes it, and builds reference Merkle trees from these entries.
+//! Every checkpoint and tree head must match a root of those trees.
 
 use std::collections::BTreeMap;
 use std::{io, iter};
@@ -37,7 +38,7 @@ pub struct LoggedEntry {
 #[derive(Default)]
 struct Tree {
     frontier: Frontier,
-    /// The Merkle root after each entry was appended.
+    /// `roots[i]` is the Merkle root of the first `i + 1` entries.
     roots: Vec<Hash>,
 }
 
@@ -45,7 +46,7 @@ impl Trees {
     /// Records the entries of a commit.
     ///
     /// # Errors
-    /// If an entry of the audit ledger records a Merkle tree head that does not match the log's entries.
+    /// If the commit adds an incorrect Merkle tree head to the audit ledger.
     pub(crate) fn record(&mut self, commit: &Commit) -> Result<(), String> {
         let mut events = Vec::new();
         let mut written = Memory::default();
@@ -93,7 +94,7 @@ impl Trees {
     }
 
     /// # Errors
-    /// If the checkpoint contradicts its log.
+    /// If the checkpoint's Merkle root differs from the reference tree's root at the same size.
     pub fn check(&self, checkpoint: &Checkpoint) -> Result<(), String> {
         let Checkpoint { origin, size, root } = checkpoint;
         match self.has_root(shard_of(origin), *size, root) {
@@ -108,7 +109,7 @@ impl Trees {
     }
 }
 
-/// Returns the number of the shard whose checkpoints have this origin.
+/// Parses the shard number from the end of a checkpoint's `origin` field.
 pub fn shard_of(origin: &str) -> u64 {
     origin
         .rsplit('/')

@@ -31,7 +31,7 @@ fn add_latency(network: &Network) {
     }
 }
 
-/// Sends checks to all nodes for `duration`. Returns the node and the latency of each check that was decided.
+/// Sends checks to all nodes for `duration`. Returns (node id, latency) for each check that was admitted or denied.
 async fn run_load(cluster: &Cluster, duration: Duration) -> Vec<(u64, Duration)> {
     let (end, decided) = (Instant::now() + duration, RefCell::new(Vec::new()));
     let client = async |client: u64| {
@@ -69,7 +69,8 @@ fn a_check_takes_one_round_trip_at_the_leader_and_two_at_a_follower() {
     });
 }
 
-/// Verifies that each check is counted once while connections break and leaders die with many proposals in flight.
+/// Breaks connections and kills each node in turn while many proposals are in flight. Then verifies that each check was
+/// counted once.
 async fn check_counted_once(cluster: &Cluster) -> Result<(), String> {
     let faults = async {
         for round in 0..12 {
@@ -100,7 +101,7 @@ fn pipelined_checks_are_counted_once_despite_failovers() {
 }
 
 #[test]
-fn simulation_detects_pipelined_check_that_is_counted_twice() {
+fn simulation_detects_planted_bug_that_counts_a_pipelined_check_twice() {
     run_scenario_with(Planted::named("no-sessions"), add_latency, async |cluster: Cluster| {
         assert!(check_counted_once(&cluster).await.is_err());
     });
@@ -118,7 +119,7 @@ fn rate_limit_check_overtakes_queued_audit_batches() {
             let logged = Cell::new(0);
             let log = async |number: usize| {
                 let process = cluster.hosts[number % 3].process().expect("the node is running");
-                // The batch is too large to be sent together with another batch, so the batches queue up.
+                // Use large batches, so that they queue up instead of being merged into one proposal.
                 process.proposer.execute_all(None, vec![workload::log(0); 70]).await.unwrap();
                 logged.set(logged.get() + 1);
             };

@@ -46,7 +46,7 @@ impl Cluster {
         lock(&self.world.outages).0.insert(service, FOREVER);
     }
 
-    /// Cuts the power of all nodes, runs `change` on each machine, and starts them again.
+    /// Cuts the power to all hosts. Then calls `change` on each host and restarts that host.
     async fn while_down(&self, mut change: impl FnMut(&Host)) {
         self.hosts.iter().for_each(|host| _ = host.kill(true));
         for host in &*self.hosts {
@@ -68,7 +68,8 @@ fn violated_in<F: Future<Output = ()>>(
     Some(violation.invariant)
 }
 
-/// Logs a secret, redacts it and requests its receipt, with `planted` bugs. Returns the first violated invariant.
+/// Starts a cluster that has the `planted` bugs. Then logs an audit entry, redacts it and requests its receipt. Returns
+/// the first violated invariant, if any.
 fn violated_by(planted: Planted) -> Option<&'static str> {
     let scenario = async |cluster: Cluster| {
         let secret = cluster.log_secret().await;
@@ -84,31 +85,31 @@ fn audit_entry_still_has_a_valid_receipt_after_its_text_is_erased() {
 }
 
 #[test]
-fn simulation_detects_audit_checkpoint_signed_only_by_the_leader() {
+fn simulation_detects_planted_bug_that_lets_the_leader_sign_checkpoints_alone() {
     let planted = Planted { signs_alone: true, ..Planted::default() };
     assert_eq!(violated_by(planted), Some(auditors::VERIFIES));
 }
 
 #[test]
-fn simulation_detects_nodes_that_never_cosign_audit_checkpoints() {
+fn simulation_detects_planted_bug_that_stops_nodes_from_cosigning_checkpoints() {
     let planted = Planted { never_cosigns: true, ..Planted::default() };
     assert_eq!(violated_by(planted), Some(auditors::SIGNING_FINISHES));
 }
 
 #[test]
-fn simulation_detects_redacted_text_left_in_raft_log_files() {
+fn simulation_detects_planted_bug_that_leaves_redacted_text_in_raft_log_files() {
     let planted = Planted { keeps_purged_entries: true, ..Planted::default() };
     assert_eq!(violated_by(planted), Some(erased::INVARIANT));
 }
 
 #[test]
-fn simulation_detects_that_redacted_text_is_never_erased() {
+fn simulation_detects_planted_bug_that_prevents_erasure_of_redacted_text() {
     let planted = Planted { never_erases: true, ..Planted::default() };
     assert_eq!(violated_by(planted), Some(auditors::ERASURE_FINISHES));
 }
 
-/// Rewrites history as an operator could: all disks are restored from an earlier copy, and the log continues with
-/// different entries.
+/// Rewrites the audit log as a dishonest operator could: restores all disks from earlier copies, then logs different
+/// entries.
 async fn rewrite_history(cluster: &Cluster) {
     cluster.world.tolerate("replicas are equal at equal index");
     cluster.world.tolerate("no two leaders in a term");
@@ -117,14 +118,13 @@ async fn rewrite_history(cluster: &Cluster) {
     let mut copies = Vec::new();
     cluster.while_down(|host| copies.push(host.disk.copy())).await;
     cluster.log_secret().await;
-    // Wait until the audit ledger records the log's Merkle tree head. Otherwise the rollback would remove nothing that
-    // the witness has cosigned.
+    // Wait until the witness has cosigned a history that includes the new entry. The rollback below then contradicts
+    // what the witness signed.
     sleep(4 * SECOND).await;
     cluster.finish().await;
     cluster.while_down(|host| host.disk.restore(copies.remove(0))).await;
-    // The nodes do not contact the witness while the rolled-back audit ledger is shorter than the version that it
-    // cosigned. So keep logging until the ledger regains that size, and for another 30 s to outlast the nodes' retry
-    // backoff.
+    // The nodes contact the witness again only when the new history is as long as the cosigned one. Keep logging until
+    // then, and for another 30 s to outlast the nodes' retry backoff.
     for _ in 0..20 {
         cluster.log_secret().await;
         sleep(4 * SECOND).await;
@@ -195,7 +195,7 @@ async fn redact_archived(cluster: Cluster) {
 }
 
 #[test]
-fn simulation_detects_redacted_text_left_in_the_archive() {
+fn simulation_detects_planted_bug_that_leaves_redacted_text_in_the_archive() {
     assert_eq!(violated_in(ARCHIVE_SEED, Planted::default(), redact_archived), None);
     let planted = Planted { keeps_old_versions: true, ..Planted::default() };
     assert_eq!(violated_in(ARCHIVE_SEED, planted, redact_archived), Some(erased::INVARIANT));

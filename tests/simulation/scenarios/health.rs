@@ -39,7 +39,7 @@ pub fn run_scenario<F: Future<Output = ()>>(scenario: impl FnOnce(Cluster) -> F 
     run_scenario_with(Planted::default(), |_| (), scenario);
 }
 
-/// Starts a cluster with `planted` bugs and runs `scenario` on it. `prepare` configures the network before the nodes
+/// Runs `scenario` on a new cluster that has the `planted` bugs. `prepare` configures the network before the nodes
 /// start.
 pub fn run_scenario_with<F: Future<Output = ()>>(
     planted: Planted,
@@ -50,8 +50,8 @@ pub fn run_scenario_with<F: Future<Output = ()>>(
     assert!(violation.is_none(), "{violation:?}");
 }
 
-/// Runs `scenario` on a cluster whose parameters are derived from `seed`. Returns the first violation of an invariant,
-/// which ends the scenario.
+/// Runs `scenario` on a cluster whose parameters are derived from `seed`. Stops at the first violation of an invariant,
+/// and returns that violation.
 pub fn first_violation<F: Future<Output = ()>>(
     seed: u64,
     planted: Planted,
@@ -108,8 +108,8 @@ pub async fn wait_for_readiness(host: &Host, expected: bool) {
     }
 }
 
-/// A firewall drops the follower's inbound connections, so it receives no log entries. It can still connect to its
-/// peers, but that must not be enough for it to report itself as ready.
+/// A firewall drops the follower's inbound connections, so the follower receives no log entries. It must report that it
+/// is not ready, even though its outbound connections still work.
 #[test]
 fn follower_that_receives_no_log_entries_is_not_ready() {
     run_scenario(async |cluster: Cluster| {
@@ -150,8 +150,8 @@ fn status_polling_during_short_partition_does_not_cause_quorum_loss() {
             });
         }
         for round in 0..10 {
-            // Vary the delay, so that each partition starts at a different point between the leader's periodic status
-            // polls of its peers.
+            // The leader polls its peers periodically. Vary the delay, so that each partition starts at a different
+            // point in that cycle.
             sleep(SECOND + round * 53 * Duration::from_millis(1)).await;
             for from in 1..=NODES {
                 (1..=NODES).filter(|to| *to != from).for_each(|to| cluster.network.cut(from, to));
@@ -240,8 +240,8 @@ fn queued_writes_are_rejected_as_soon_as_the_majority_is_lost() {
     }
 }
 
-/// A draining node is about to shut down, so it must not become the leader. The transfer must be rejected before it
-/// starts, because it cannot be cancelled and would leave the cluster without a leader until the next election.
+/// A draining node is about to shut down. Transferring the leadership to that node would leave the cluster without a
+/// leader until the next election.
 #[test]
 fn leadership_transfer_to_draining_node_is_rejected() {
     run_scenario(async |cluster: Cluster| {
@@ -262,9 +262,9 @@ fn leadership_transfer_to_draining_node_is_rejected() {
     });
 }
 
-/// The leader's port rejects connections, so the followers assume that it has exited and elect a new leader. Their
-/// delayed replies to earlier messages then reach the old leader. It must not take those replies as proof that it still
-/// leads, or it would serve stale reads.
+/// The leader's port rejects connections, so the followers assume that the leader has exited, and elect a new one. The
+/// old leader then receives delayed replies that the followers sent before the election. If it took those replies as
+/// proof that it still leads, it would serve stale reads.
 #[test]
 fn delayed_follower_replies_do_not_let_a_deposed_leader_serve_stale_reads() {
     run_scenario(async |cluster: Cluster| {
@@ -301,11 +301,11 @@ fn delayed_follower_replies_do_not_let_a_deposed_leader_serve_stale_reads() {
     });
 }
 
-/// Kills the leader and returns how long the cluster has no leader. Restarts the killed node before returning.
+/// Kills the leader, and returns the time until a new leader is elected. Restarts the killed node before returning.
 pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duration {
     let leader = cluster.leader();
-    // Make every node fetch its peers' statuses, and then write an entry so that those statuses are outdated. Outdated
-    // statuses must not delay the failover.
+    // Failover must be fast even if the nodes have outdated information about each other. To set that up, make every
+    // node fetch its peers' statuses, and then write one more entry.
     for host in &*cluster.hosts {
         host.process().expect("the node is running").node.cluster_report().await;
     }
@@ -325,9 +325,9 @@ pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duratio
     elapsed
 }
 
-/// If only the leader's process dies, its connections close and the followers notice at once. After a power cut they
-/// must wait for a timeout, so more time is allowed. The slowest failover may take twice as long, because a split vote
-/// occasionally requires a second election.
+/// When the leader's process crashes, its connections close and the followers notice at once. After a power cut, the
+/// followers must wait for a timeout, so the median failover may take up to 1 s. The slowest may take up to 2 s,
+/// because a split vote occasionally requires a second election.
 #[test]
 fn leader_is_replaced_within_two_seconds_of_a_crash_or_power_cut() {
     run_scenario(async |cluster: Cluster| {

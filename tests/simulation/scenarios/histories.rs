@@ -1,5 +1,5 @@
-//! Tests faults that Raft cannot tolerate, such as an unnoticed disk rollback, which leave one node with different data
-//! from the majority. That node must keep its data so that an operator can salvage it, but must never serve it.
+//! Tests faults that Raft cannot tolerate, such as an unnoticed disk rollback. Each fault makes one node diverge from
+//! the majority. That node must keep its divergent data for an operator to salvage, but must never serve that data.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,7 +41,7 @@ fn tolerate_differences(cluster: &Cluster) {
     }
 }
 
-/// Logs the audit entries with these numbers, each in a separate Raft log entry.
+/// Logs one audit entry for each of `numbers`. Each audit entry gets its own Raft log entry.
 async fn log(host: &Host, numbers: impl Iterator<Item = u64>) -> BTreeSet<u64> {
     let proposer = host.process().expect("the node is running").proposer.clone();
     let mut logged = BTreeSet::new();
@@ -59,7 +59,7 @@ fn entry_numbers(snapshot: &dyn Snapshot) -> BTreeSet<u64> {
 }
 
 /// Waits until `host` detects that it has diverged and stops, calling `probe` repeatedly meanwhile. Then lets the node
-/// rebuild itself. Returns the entries that it stored when it stopped.
+/// rebuild itself. Returns the numbers that identify the audit entries that the node held before the rebuild.
 async fn detect_and_rebuild(
     cluster: &Cluster,
     host: &Host,
@@ -81,8 +81,8 @@ async fn detect_and_rebuild(
     assert!(matches!(fault, IntegrityFault::Diverged(_)), "{fault}");
     node.wait_until_safe_to_stop().await;
     let mut kept = entry_numbers(&*node.state().snapshot_without_cells());
-    // Also collect the audit entries in the last Raft log entry, as `tallykeep salvage` does. A node that crashed may
-    // not know that this log entry was committed, and so may not have applied it to its state.
+    // The node may have crashed before applying its last Raft log entry, so search that entry too, as `tallykeep
+    // salvage` does.
     let last = lock(&host.disk.log).read.entries.values().next_back().cloned().unwrap_or_default();
     let last = String::from_utf8_lossy(&last);
     kept.extend(

@@ -27,7 +27,7 @@ impl Cluster {
         self.hosts.iter().collect()
     }
 
-    /// Waits until all nodes are ready, and returns the leader followed by its followers.
+    /// Waits until all nodes are ready, and returns `[leader, follower, follower]`.
     async fn roles(&self) -> [&Host; 3] {
         for host in &*self.hosts {
             wait_for_readiness(host, true).await;
@@ -64,9 +64,9 @@ async fn write(host: &Host) -> bool {
     proposer.check(None, workload::count_check(0)).await.is_ok()
 }
 
-/// A follower that cannot connect to the leader suspects that it is down, but may start an election only if a peer
-/// agrees. The test blocks each follower in turn, to check that the first follower's outdated suspicion does not count
-/// as agreement.
+/// A follower that cannot connect to the leader may start an election only if a peer also suspects that the leader is
+/// down. The test blocks one follower, heals the network, and then blocks the other. The two followers suspect the
+/// leader at different times, so no election may start.
 #[test]
 fn a_single_follower_that_cannot_connect_to_the_leader_causes_no_election() {
     run_scenario(async |cluster: Cluster| {
@@ -84,14 +84,13 @@ fn a_single_follower_that_cannot_connect_to_the_leader_causes_no_election() {
 }
 
 #[test]
-fn simulation_detects_election_caused_by_a_single_follower() {
+fn simulation_detects_planted_bug_that_lets_a_single_follower_cause_an_election() {
     run_scenario_with(
         Planted::named("single-suspicion"),
         |_| (),
         async |cluster: Cluster| {
             let [leader, one, other] = cluster.roles().await;
-            // Block the follower with the lower id. When both followers are equally up to date, it is the one that
-            // starts an election.
+            // Block the follower with the lower id, because that follower is the first to start an election.
             let follower = if one.id < other.id { one } else { other };
             let reject = |network: &Network| network.block(follower.id, leader.id, Rule::Reject);
             let result = cluster.check_availability(&[follower], reject).await;
@@ -104,7 +103,7 @@ fn simulation_detects_election_caused_by_a_single_follower() {
 }
 
 #[test]
-fn simulation_detects_stalled_leader_that_does_not_step_down() {
+fn simulation_detects_planted_bug_that_keeps_a_stalled_leader_from_stepping_down() {
     run_scenario_with(
         Planted::named("no-step-down"),
         |_| (),
@@ -124,7 +123,7 @@ fn simulation_detects_stalled_leader_that_does_not_step_down() {
 }
 
 /// At these round-trip times, heartbeats time out. Replies to log entries still renew the leader's lease, but arrive so
-/// late that it expires again almost at once.
+/// late that the lease expires again almost at once.
 #[test]
 fn cluster_stays_available_when_leader_latency_approaches_the_lease_duration() {
     for round_trip_ms in [360, 392, 440] {
@@ -153,7 +152,8 @@ fn cluster_stays_available_when_leader_latency_approaches_the_lease_duration() {
     }
 }
 
-/// Asserts that the followers take over after `fault`, and that the old leader does not lead again.
+/// Calls `fault(network, leader, follower)` for each follower. Asserts that the cluster keeps serving requests and ends
+/// up with a different leader.
 fn assert_leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
     run_scenario(async move |cluster: Cluster| {
         let [leader, one, other] = cluster.roles().await;
@@ -275,9 +275,8 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     assert_leader_is_replaced(|_, leader, _| leader.disk.stall(FAULT_DURATION + 10 * SECOND));
 }
 
-/// The leader can hand over only when both followers are running, because they must form a majority without it. So it
-/// must notice that the stopped follower has returned, even though it cannot save that follower's status to its hung
-/// disk.
+/// The leader's disk hangs while one follower is down. Once that follower restarts, the two followers form a majority,
+/// so the leader must hand over to one of them.
 #[test]
 fn leader_with_a_hung_disk_is_replaced_once_enough_followers_are_running() {
     run_scenario(async |cluster: Cluster| {
@@ -329,8 +328,8 @@ fn snapshot_transfer_resumes_promptly_after_network_stall() {
             }
         };
         let rebuild = async {
-            // Keep the follower down until the leader has purged the entries that it needs, to force a snapshot
-            // transfer.
+            // Force a snapshot transfer: keep the follower down until the entries that it missed are purged from the
+            // leader's log.
             follower.kill(false);
             sleep(FAULT_DURATION).await;
             cluster.network.drop_large_packets(leader.id, follower.id, LARGE_MTU_BYTES);
@@ -466,9 +465,9 @@ fn leadership_transfer_to_node_with_stalled_disk_returns_an_error() {
     });
 }
 
-/// A follower rejoins with an empty disk. Heartbeats and log entries use separate connections, so a heartbeat reply
-/// that reports the empty log can arrive after the follower has acknowledged new entries. The leader must tolerate that
-/// outdated reply.
+/// A follower rejoins with an empty disk. It replies to a heartbeat that its log is empty, and then acknowledges new
+/// entries. The two replies use separate connections, so they can arrive in reverse order. The leader must tolerate the
+/// outdated heartbeat reply.
 #[test]
 fn stale_heartbeat_reply_from_a_wiped_follower_causes_no_leader_change() {
     run_scenario(async |cluster: Cluster| {

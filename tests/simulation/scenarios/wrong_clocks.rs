@@ -2,8 +2,8 @@
 //! cluster is otherwise healthy.
 //!
 //! To simulate a long outage, a test starts with wall clocks in the past and then moves them forward to the true time.
-//! Moving them into the future instead would fail the run, because `clocks::watch` forbids deleting data ahead of the
-//! true time.
+//! Moving them into the future instead would fail the run, because `clocks::watch` would report that data expires
+//! early.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl Cluster {
         self.hosts.iter().find(is_leader).expect("the cluster is healthy")
     }
 
-    /// Returns how far the time in a response is ahead of the true time, in ms.
+    /// Returns the cluster's time minus the true time, in ms. The cluster's time is read from the response to a check.
     async fn measure_offset_ms(&self) -> i64 {
         let (at, now_ms) = liveness::wait_for_service(&self.world, &self.hosts)
             .await
@@ -111,7 +111,7 @@ impl Cluster {
         self.any_process().proposer.execute(None, operation).await.expect("an outcome").outcome
     }
 
-    /// Appends an entry to a named log.
+    /// Appends an entry to the audit log named "log".
     async fn log(&self) {
         let Operation::Log(entry) = workload::log(1) else { unreachable!("an entry") };
         let namespace = Namespace::new(NAMESPACE);
@@ -119,8 +119,8 @@ impl Cluster {
         self.execute(Operation::Log(NewEntry { shard, ..entry })).await;
     }
 
-    /// Gives the cluster time to delete expired entries, then returns the number of entries left in the named audit
-    /// log.
+    /// Sleeps so that the cluster can delete expired entries, then returns the number of entries left in the audit log
+    /// named "log".
     async fn entries(&self) -> u64 {
         sleep(2 * SECOND).await;
         let snapshot =
@@ -146,8 +146,7 @@ fn cluster_clock_ignores_wall_clock_jumps_while_any_node_keeps_running() {
             }
             cluster.assert_offset(0).await;
         }
-        // Restart all nodes but one, so that only this survivor knows the correct time. Try each node as the survivor,
-        // to also cover the case in which a restarted node becomes the leader.
+        // Restart all nodes except `survivor`, which is then the only node that knows the correct time.
         for survivor in 1..=NODES {
             for host in cluster.hosts.iter().filter(|host| host.id != survivor) {
                 host.kill(false);
@@ -162,8 +161,8 @@ fn cluster_clock_ignores_wall_clock_jumps_while_any_node_keeps_running() {
 }
 
 /// Regression test for seed 71632. All wall clocks are behind the cluster's stored time, so each node ignores its wall
-/// clock and counts on from the stored time. Nodes that start at different moments then disagree, until they adopt the
-/// leader's time.
+/// clock and resumes from the stored time. A node that starts earlier is therefore ahead of the others, until all nodes
+/// adopt the leader's time.
 #[test]
 fn nodes_agree_on_the_time_after_restarting_with_all_wall_clocks_set_back() {
     run_with_clock_offset(0, async |cluster: Cluster| {
@@ -254,8 +253,8 @@ fn suspended_hosts_resume_service_without_deleting_audit_entries() {
         cluster.assert_offset(-LONG_MS).await;
         assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (1, true));
 
-        // Simulate a suspension during which the monotonic clocks stood still. The nodes cannot tell it from a faulty
-        // jump of the wall clocks, so they ignore it until an operator sets the cluster's clock.
+        // Simulate a suspension during which the monotonic clocks stood still. To the nodes, this looks like a faulty
+        // jump of the wall clocks. They ignore the jump until an operator sets the cluster's clock.
         cluster.set_clock_offsets(0);
         cluster.assert_offset(-LONG_MS).await;
         cluster.execute(Operation::SetClock { to_ms: cluster.true_ms() }).await;

@@ -16,8 +16,8 @@ ROOT = Path(__file__).resolve().parents[3]
 BINARY = os.environ.get("TALLYKEEP_BIN", str(ROOT / "target/debug/tallykeep"))
 # The seed of all randomized tests.
 SEED = int(os.environ.get("TEST_SEED") or 1)
-# Tests use a small value, because the default makes each node preallocate 145 MiB of write-ahead
-# logs.
+# The nodes' `snapshot_log_bytes` setting. Tests use a small value, because the default makes each
+# node preallocate 145 MiB of write-ahead logs.
 SNAPSHOT_LOG_BYTES = 1_048_576
 
 

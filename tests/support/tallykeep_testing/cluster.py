@@ -94,7 +94,7 @@ class Cluster:
         return None
 
     def signal(self, id: int, number: signal.Signals) -> None:
-        """Sends a signal to a node. After SIGKILL or SIGTERM, waits for it to exit."""
+        """Sends a signal to a node. After SIGKILL or SIGTERM, waits for the node to exit."""
         process = self._processes[id]
         process.send_signal(number)
         if number in (signal.SIGKILL, signal.SIGTERM):

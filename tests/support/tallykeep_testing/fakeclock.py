@@ -13,9 +13,9 @@ COMPILE_TIMEOUT_S = 60
 
 
 def build_shim(source, directory):
-    """Compiles a library for LD_PRELOAD into `directory`, and creates the file that controls it.
+    """Compiles an LD_PRELOAD library, and creates its control file. Both go into `directory`.
 
-    Returns the paths of both, and a writable view of the 64-bit integer in the file."""
+    Returns (library path, control file path, writable view of the file's 64-bit integer)."""
     library, file = directory / f"{source.stem}.so", directory / source.stem
     run_program(
         ["cc", "-shared", "-fPIC", "-O2", "-Wall", "-o", library, source], COMPILE_TIMEOUT_S
@@ -41,7 +41,7 @@ class FakeClock:
         return (time.time_ns() + self.shift_ns[0]) / 1e9
 
     def set(self, now_s):
-        """Sets the clock, in seconds since the Unix epoch. It keeps running from there."""
+        """Sets the clock to the Unix time `now_s`. The clock keeps running afterwards."""
         self.shift_ns[0] = round(now_s * 1e9) - time.time_ns()
 
     def jump(self, seconds):

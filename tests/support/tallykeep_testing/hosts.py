@@ -1,6 +1,7 @@
-"""Simulates hosts with namespaces. Each has its own network, processes, /etc, /usr and /var, and no systemd.
+"""Simulates hosts with Linux namespaces.
 
-The calling process must be root, and have a network of its own.
+Each host has its own network, processes, /etc, /usr and /var. The hosts do not run systemd.
+The calling process must run as root, in its own network namespace.
 """
 
 import shutil
@@ -26,7 +27,7 @@ def sh(script):
 
 
 def wait_until(description, condition):
-    """Calls `wait_for` with a long timeout. Any exception, such as a failed command, is fatal."""
+    """Polls until `condition()` is true. Fails at once if `condition` raises an exception."""
     return wait_for(description, condition, TIMEOUT_S, interval_s=0.2, retry_on=())
 
 
@@ -53,9 +54,8 @@ class Host:
             Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().strip()
         )
         self.root = Path(f"/proc/{self.pid}/root")
-        # A destroyed host with the same IP address may have left state behind. Use a unique link
-        # name, because its link may still exist. Reuse its MAC address, because other hosts may
-        # still have that address in their ARP caches.
+        # This host may replace a destroyed host. Use a new link name, because the old link may
+        # still exist. Reuse the MAC address, so that the other hosts' ARP caches stay valid.
         link, mac = f"v{self.pid}", f"02:00:00:00:00:{number:02x}"
         sh(f"ip link add {link} type veth peer name eth0 address {mac} netns {self.pid}")
         sh(f"ip link set {link} master switch up")
@@ -83,7 +83,7 @@ class Host:
         return result.stdout
 
     def read_log(self):
-        """Returns the last lines that the host's node has logged, if it has one."""
+        """Returns the last 20 lines of the node's log, or an empty string if there is no log."""
         log = self.root / "var/lib/tallykeep/tallykeep.log"
         return "".join(log.read_text().splitlines(True)[-20:]) if log.exists() else ""
 

@@ -1,4 +1,4 @@
-"""Sends plain HTTP requests, without retries and without the environment's proxies."""
+"""Sends plain HTTP requests. Never retries, and ignores variables such as HTTP_PROXY."""
 
 import json
 from contextlib import closing

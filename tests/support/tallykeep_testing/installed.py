@@ -1,4 +1,4 @@
-"""A cluster with TLS and tokens, as `init` and `join` install it. See tests/support/installed.sh."""
+"""Wraps tests/support/installed.sh, which installs a cluster with TLS and tokens."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class InstalledCluster:
 
     @cached_property
     def url(self) -> str:
-        """A connection string whose token may check, log and read."""
+        """A connection string whose token has the scopes `check`, `log` and `read`."""
         return self.create_token("check", "log", "read", options=["--connection-string"])
 
     def create_token(self, *scopes: str, options: list[str] | None = None) -> str:
@@ -48,7 +48,7 @@ class InstalledCluster:
         return int(self.call("leader"))
 
     def signal(self, id: int, number: Signals) -> None:
-        """Sends a signal to a node. After SIGKILL or SIGTERM, waits for it to exit."""
+        """Sends a signal to a node. After SIGKILL or SIGTERM, waits for the node to exit."""
         self.call("signal", id, number.name)
 
     def start(self, *ids: int) -> None:
@@ -61,7 +61,7 @@ class InstalledCluster:
         self.ids.remove(id)
 
     def call(self, *arguments: object) -> str:
-        """Runs a command of installed.sh, which must succeed."""
+        """Runs a subcommand of installed.sh and returns its output. Raises on failure."""
         command = [
             str(one) for one in (ROOT / "tests/support/installed.sh", self.folder, *arguments)
         ]

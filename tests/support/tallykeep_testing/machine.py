@@ -10,7 +10,7 @@ from .processes import run_program
 
 
 def describe(data, options):
-    """Returns the machine's properties by name. `data` is a directory on the measured disk."""
+    """Returns a dict of the machine's properties. The disk is the one that holds `data`."""
     disk = " on ".join(first_line(["findmnt", "-n", "-o", "FSTYPE,SOURCE", "-T", data]).split())
     if disk.startswith(("tmpfs", "ramfs")):
         raise Failure(f"{data} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR")

@@ -4,7 +4,7 @@ import re
 import textwrap
 from typing import NamedTuple
 
-# Matches a fenced block, which may be indented in a list, or an inline span.
+# Matches a fenced code block or an inline code span. A block may be indented, as in a list item.
 _CODE = re.compile(r"(?ms)^ *```(?P<language>\w*)[^\n]*\n(?P<block>.*?)^ *```|`(?P<span>[^`]+)`")
 
 

@@ -19,8 +19,8 @@ from .wait import wait_for
 NODES = (1, 2, 3)
 READY_TIMEOUT_S = 600
 RESPONSE_TIMEOUT_S = 10
-# `wait_until_quiet` assumes that compactions have finished once disk usage is constant for
-# `QUIET_S`. Under load that may never happen, so it gives up after `QUIET_TIMEOUT_S`.
+# `wait_until_quiet` returns once disk usage has been constant for `QUIET_S`, or after
+# `QUIET_TIMEOUT_S` at the latest.
 QUIET_S = 2
 QUIET_TIMEOUT_S = 90
 
@@ -31,9 +31,10 @@ def free_addresses():
 
 
 class Nodes(Servers):
-    """Three nodes that use cluster/node*.toml, with different addresses and overridden settings.
+    """Three nodes whose configuration is based on cluster/node*.toml.
 
-    `relay` maps the address on which a node listens for peers to the address that they dial."""
+    `relay` is an optional function that puts a proxy in front of a node. It takes the node's peer
+    address, and returns the proxy's address for the other nodes to dial."""
 
     def __init__(self, binary, directory, http, relay=None):
         super().__init__(directory)
@@ -45,8 +46,7 @@ class Nodes(Servers):
         self.texts, self.overrides = {}, {}
         for node in NODES:
             text = (ROOT / f"cluster/node{node}.toml").read_text(encoding="utf-8")
-            # The node's peer address appears first as its listen address, and again in the member
-            # list. Only the member list may point to the relay.
+            # The first occurrence is the node's listen address, which must never point to a relay.
             text = text.replace(f'"127.0.0.1:710{node}"', f'"{peers[node]}"', 1)
             for member in NODES:
                 text = text.replace(f'"127.0.0.1:700{member}"', f'"{http[member]}"')
@@ -75,9 +75,10 @@ class Nodes(Servers):
             return response.read().decode()
 
     def configure(self, **settings):
-        """Writes the nodes' configuration files. `settings` override them from the next start.
+        """Writes the nodes' configuration files, and saves `settings` as overrides.
 
-        In a setting's name, `__` follows the TOML table, as in `storage__limiter_cache_bytes`."""
+        The overrides apply when a node next starts. In a setting's name, `__` separates the TOML
+        table from the key, as in `storage__limiter_cache_bytes`."""
         self.overrides = {
             f"TALLYKEEP__{name.upper()}": str(value) for name, value in settings.items()
         }
@@ -103,9 +104,9 @@ class Nodes(Servers):
         self.spawn(node, command, threads | self.overrides | (environment or {}))
 
     def wipe(self, node):
-        """Removes the data of a stopped node.
+        """Moves a stopped node's data directory aside, so that the node restarts empty.
 
-        The directory is renamed, because deleting large files can slow down a disk for seconds."""
+        The files are not deleted, because that could slow down the disk for seconds."""
         self.data(node).rename(self.directory / f"taken-{time.monotonic_ns()}")
 
     def is_ready(self, node):
@@ -122,7 +123,7 @@ class Nodes(Servers):
         return int(re.search(rf"(?m)^{figure}:\s*(\d+) kB", status)[1]) * 1024
 
     def max_memory_bytes(self, figure):
-        """Returns the maximum resident memory of any node."""
+        """Returns the highest `memory_bytes` among the nodes."""
         return max(self.memory_bytes(node, figure) for node in NODES)
 
     def disk_bytes(self, node):
@@ -139,7 +140,7 @@ class Nodes(Servers):
         return files.values()
 
     def wait_until_quiet(self):
-        """Waits for compactions to finish, judging by disk usage, for at most `QUIET_TIMEOUT_S`."""
+        """Waits until disk usage stops changing, which suggests that compactions have finished."""
         last, since = None, time.monotonic()
         deadline = since + QUIET_TIMEOUT_S
         while time.monotonic() - since < QUIET_S and time.monotonic() < deadline:

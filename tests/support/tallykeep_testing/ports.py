@@ -1,9 +1,8 @@
-"""Reserves ports that stay free while no server listens on them.
+"""Reserves ports for test servers, so that a stopped server can restart on the same port.
 
-The system could assign an ephemeral port to an outgoing connection while a node is stopped. So the
-ports come from below the ephemeral range, and a lock file for each port keeps parallel tests apart.
-tests/cluster/support/ports.rs uses the same range and the same lock files.
-"""
+The ports lie below the ephemeral range, so the kernel never assigns them to outgoing connections.
+Each port has a lock file, so parallel tests never choose the same port.
+tests/cluster/support/ports.rs uses the same range and the same lock files."""
 
 import fcntl
 import os
@@ -27,7 +26,7 @@ def free_port() -> int:
         lock = os.open(directory / str(port), os.O_CREAT | os.O_RDONLY, 0o666)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # Some proxies listen on all addresses, so the port must be free on all of them.
+            # Probe the wildcard address, because some of the proxies under test bind to it.
             with socket.socket() as probe:
                 probe.bind(("", port))
         except OSError:

@@ -36,7 +36,7 @@ def run_program(command, timeout_s=None, environment=None, directory=None):
 
 
 class CpuMeter:
-    """Measures the CPU time that is used after its creation. `pids` are the servers."""
+    """Measures CPU time since the meter was created. `pids` are the servers' process ids."""
 
     def __init__(self, pids):
         self.pids = pids
@@ -47,7 +47,7 @@ class CpuMeter:
         return [now - then for now, then in zip(self._read(), self.before, strict=True)]
 
     def _read(self):
-        # The load generators' CPU time is that of this process and of its exited children.
+        # Count this process and its exited children as the load generators.
         usages = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
         own_s = sum(usage.ru_utime + usage.ru_stime for usage in usages)
         ticks = Path("/proc/stat").read_text(encoding="ascii").split()[1:9]
@@ -57,7 +57,7 @@ class CpuMeter:
 
 
 def _read_cpu_s(pids):
-    """Returns the user and system time of the processes and of their children."""
+    """Returns the total CPU seconds (user and system) of `pids` and their child processes."""
     ticks = 0
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
@@ -70,7 +70,9 @@ def _read_cpu_s(pids):
 
 
 class Servers:
-    """The processes of one system, by node id. Methods that take `*nodes` default to all nodes."""
+    """The server processes of one cluster, by node id.
+
+    A method that takes `*nodes` acts on all nodes if none are given."""
 
     def __init__(self, directory):
         directory.mkdir(exist_ok=True)
@@ -88,8 +90,7 @@ class Servers:
                     stderr=log,
                     cwd=self.directory,
                     env=os.environ | (environment or {}),
-                    # Start a new session, so that Ctrl-C reaches only this program, which then
-                    # stops the servers.
+                    # Shield the server from Ctrl-C, so that this program can stop it cleanly.
                     start_new_session=True,
                     preexec_fn=before_exec,
                 )
@@ -106,7 +107,7 @@ class Servers:
         return node in self.processes and self.processes[node].poll() is None
 
     def check_alive(self, *nodes):
-        """Raises `Failure`, with the end of its log, if a node has exited."""
+        """Raises `Failure` if a node has exited. The message quotes that node's last log lines."""
         for node in nodes or self.processes:
             if (code := self.processes[node].poll()) is not None:
                 raise Failure(f"node {node} exited with code {code}{self.log_tail(node)}")
@@ -118,14 +119,14 @@ class Servers:
         )
 
     def kill(self, *nodes):
-        """Sends SIGKILL to all the nodes, and only then waits for them."""
+        """Sends SIGKILL to the given nodes at once, and then waits for them to exit."""
         for process in self._select(nodes):
             process.kill()
         for process in self._select(nodes):
             process.wait()
 
     def terminate(self, *nodes):
-        """Sends SIGTERM to all the nodes, and kills those that do not exit in time."""
+        """Sends SIGTERM to the given nodes, and kills those that do not exit in time."""
         for process in self._select(nodes):
             process.terminate()
         for process in self._select(nodes):
@@ -140,7 +141,7 @@ class Servers:
         return self.directory / f"node{node}.log"
 
     def log_sizes(self):
-        """Returns the size of each node's log in bytes, as offsets for `read_log`."""
+        """Returns each node's log size in bytes. Pass a size to `read_log` to get newer lines."""
         return {node: self._log(node).stat().st_size for node in self.processes}
 
     def read_log(self, node, offset=0):
@@ -149,5 +150,5 @@ class Servers:
             return file.read().decode(errors="replace")
 
     def log_tail(self, node):
-        """Returns the last lines of a node's log, formatted as the end of an error message."""
+        """Returns the last lines of a node's log, ready to append to an error message."""
         return "".join(f"\n  | {line}" for line in self.read_log(node).splitlines()[-5:])

@@ -16,5 +16,5 @@ def find_block(text: str) -> str:
 
 
 def run_command(cluster: InstalledCluster, text: str) -> str:
-    """Runs the ``tallykeep`` command that contains ``text``, and returns its output."""
+    """Finds the README's command that contains ``text``, runs it, and returns its output."""
     return cluster.run(*shlex.split(find_block(text))[1:])

@@ -11,7 +11,7 @@ STARTED = datetime.datetime.now(datetime.UTC)
 
 
 def say(text):
-    # The time is formatted as in the nodes' logs, so that they can be compared.
+    # Print UTC as the nodes do, so that a message is easy to match with their log lines.
     now = datetime.datetime.now(datetime.UTC)
     print(f"{now:%H:%M:%S.%f}"[:-3], text, file=sys.stderr, flush=True)
 

@@ -2,7 +2,9 @@
 
 
 def table(header, rows, left):
-    """Returns a table with padded cells. Columns after the first `left` are right-aligned."""
+    """Returns a Markdown table with padded cells.
+
+    `left` is the number of leading columns to align left. The other columns are aligned right."""
     widths = [max(len(cells[i]) for cells in [header, *rows]) for i in range(len(header))]
 
     def joined(cells):

@@ -1,1 +1,1 @@
-"""The checkers, which compare what clients observed with the guarantees."""
+"""Checkers that search the clients' recorded calls for violations of tallykeep's guarantees."""

@@ -1,7 +1,7 @@
 """Checks that every node stores each acknowledged audit entry once, in the same order.
 
-An entry that was acknowledged before another was sent must precede it. A query must return a prefix
-of the filtered log, as of some moment between its request and its response."""
+If entry A was acknowledged before entry B was sent, A must precede B. A query must return the
+matching entries that were in the log at some moment between its request and its response."""
 
 import dataclasses
 from itertools import pairwise
@@ -25,10 +25,11 @@ class Entry:
 
 
 def violations(calls, exports, closed_is_unchanged=False):
-    """Returns the violations of the log. `exports` contains each node's entries, oldest first.
+    """Checks the audit log against the clients' calls, and returns the violations.
 
-    With `closed_is_unchanged`, a request whose connection was closed without a response must not
-    have been applied, as after a graceful shutdown."""
+    `exports` contains each node's entries, oldest first. If `closed_is_unchanged` is set, a request
+    must have had no effect if its connection was closed without a response. Nodes guarantee this
+    during a graceful shutdown."""
     logs = [call for call in calls if call.kind == "log"]
     queries = [call for call in calls if call.kind == "query" and call.outcome is Outcome.DONE]
     problems = _compare_nodes(exports)
@@ -127,9 +128,9 @@ def _check_clock(logs, entries):
     done = [call for call in logs if call.outcome is Outcome.DONE and call.client_id in times]
     if not done:
         return []
-    # Each entry got its timestamp between its request and its response, which bounds the offset
-    # between the cluster's clock and the local clock. If the bounds from different entries
-    # contradict each other, the offset has changed.
+    # Each entry was timestamped between `call.began` and `call.ended`. So each call gives a range
+    # for the offset between the cluster's clock and the local clock. If two ranges do not overlap,
+    # the offset has changed.
     lower_bound = max((times[call.client_id] - call.ended, call.client_id) for call in done)
     upper_bound = min((times[call.client_id] - call.began, call.client_id) for call in done)
     drift_s = lower_bound[0] - upper_bound[0]

@@ -15,11 +15,11 @@ FINISH_S = 30.0
 
 
 async def follow(network, type_, is_over, may_start_over):
-    """Reads the change feed of audit entries with this type, and returns their ids.
+    """Reads the audit entries of type `type_` from the change feed, and returns their ids.
 
-    It requests pages from the nodes in turn, until `is_over` is set and no entries remain. If a
-    node rejects the cursor with a 410 and `may_start_over` is set, it rereads the feed from the
-    start."""
+    The reader requests pages from the nodes in turn, until `is_over` is set and no entries remain.
+    If `may_start_over` is set, a 410 response (cursor rejected) makes the reader start again from
+    the beginning."""
     ids, cursor, deadline = [], None, None
     with wire.Client(network) as client:
         for node in itertools.cycle(NODES):

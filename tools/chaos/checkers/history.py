@@ -21,7 +21,7 @@ class Call:
 
     # check, reset, reserve, commit, log or query
     kind: str
-    # The identifier of a check, reset, reserve or commit; the `userId` of a log or query.
+    # For a log or query call, the `userId`. For any other call, the rate limit identifier.
     key: str
     node: int
     began: float
@@ -35,7 +35,7 @@ class Call:
     # For a log call, the id that the client assigned to the entry. For a commit, the reservation
     # id.
     client_id: str = ""
-    # Set unless DONE: the error code, or the connection error.
+    # Why the call did not succeed: an error code or a connection error. Empty if it succeeded.
     reason: str = ""
 
 
@@ -52,6 +52,7 @@ class Limiter:
 
 
 # The reasons why a request has no response.
+
 # The connection was closed cleanly before the first byte of the response.
 CLOSED = "closed"
 # The connection could not be opened, so the request was not sent.

@@ -3,8 +3,8 @@
 A limiter is a register with the operations check and reset. Limiters are independent, so each
 history is checked separately (locality; Herlihy and Wing, "Linearizability", 1990). The search
 follows Wing and Gong ("Testing and Verifying Concurrent Objects", 1993), with Lowe's memoization of
-visited states ("Testing for Linearizability", 2017). At each step, it tries every call that the
-model allows and that no other pending call precedes in real time.
+visited states ("Testing for Linearizability", 2017). It looks for an order of the calls that
+respects real time and explains every response.
 
 A response identifies its window, which starts at `resetTime` minus the window's length. A call with
 an unknown outcome may take effect at any time after it was sent, or never."""
@@ -13,9 +13,9 @@ import dataclasses
 
 from checkers.history import Outcome
 
-# The tolerated offset between the cluster's clock and this machine's. The cluster's clock follows
-# node clocks that are up to five seconds off (docs/internals/time-and-retries.md), so the tolerance
-# is slightly larger than that.
+# How far the cluster's clock may drift from this machine's. A wrong node clock can shift the
+# cluster's clock by up to five seconds (docs/internals/time-and-retries.md). The sixth second is a
+# safety margin.
 CLOCK_TOLERANCE_S = 6.0
 # Maximum number of states that a search visits before it reports `Undecided`.
 STATES_MAX = 300_000
@@ -33,7 +33,7 @@ class Undecided(Exception):
 class State:
     """The model's state: the open window, if any, and a lower bound on the cluster's clock."""
 
-    # Admitted checks in the window; 0 if none is open.
+    # The number of checks allowed in the open window, or 0 if no window is open.
     count: int
     # The window's start in cluster time, or UNKNOWN_START until a response reports it.
     start_ms: int
@@ -53,7 +53,7 @@ class _Operation:
     ended: float
     is_reset: bool = False
     allowed: bool = False
-    # Admitted checks before this one.
+    # The number of checks that were allowed earlier in the same window.
     count_before: int = 0
     start_ms: int = 0
 
@@ -117,8 +117,8 @@ def _format_call(call):
 class _Search:
     def __init__(self, operations, unknown_checks, unknown_resets, limiter):
         self.operations = operations
-        # The sorted start times of the calls with unknown outcomes. Such calls are otherwise
-        # interchangeable, so the search always tries the earliest.
+        # For calls with unknown outcomes, only the start times are kept, in sorted order. Two such
+        # calls of the same kind have the same effect, so the search always tries the earlier one.
         self.unknown_checks = unknown_checks
         self.unknown_resets = unknown_resets
         self.limiter = limiter
@@ -127,8 +127,8 @@ class _Search:
 
     def run(self):
         all_linearized = (1 << len(self.operations)) - 1
-        # A search node contains a bit set of the linearized operations, the numbers of linearized
-        # unknown checks and unknown resets, and the model's state.
+        # A search node is a tuple: (bit set of the linearized operations, number of unknown checks
+        # applied, number of unknown resets applied, model state).
         first = (0, 0, 0, EMPTY)
         stack, seen, furthest = [first], {first}, first
         while stack:
@@ -146,7 +146,7 @@ class _Search:
         return f"no order explains the responses; {self._explain(furthest)}"
 
     def _successors(self, node):
-        """Returns the next search nodes. The most likely is last, so that it is tried first."""
+        """Returns the next search nodes. The most promising is last, so `run` pops it first."""
         linearized, checks, resets, state = node
         candidates, earliest_end = self._candidates(linearized)
         found = []
@@ -162,9 +162,8 @@ class _Search:
             for after in self._apply(state, self.operations[position]):
                 successor = (linearized | 1 << position, checks, resets, after)
                 if after == state and not self.operations[position].is_reset:
-                    # A denied check never changes the state, so the search can linearize it now
-                    # without trying other orders. A reset is excluded, because even if it changes
-                    # nothing now, it could clear a count in a later position.
+                    # This is a denied check. It never changes the state, so the search can
+                    # linearize it now without trying other orders.
                     return [successor]
                 found.append(successor)
         return found
@@ -212,7 +211,9 @@ class _Search:
                     yield State(1, start_ms, start_ms)
 
     def _unknown_check(self, state, until):
-        """Yields the states after a check of unknown outcome that was applied before `until`."""
+        """Yields each state that could result from applying a check whose outcome is unknown.
+
+        `until` is the latest local time at which the check could have been applied."""
         if not state.count:
             yield State(1, UNKNOWN_START, state.clock_ms)
             return
@@ -224,8 +225,8 @@ class _Search:
     def _may_have_ended(self, now):
         """Returns true if enough real time has passed by `now` for a rate limit window to expire.
 
-        This uses the local clock, so a window that a cluster clock jump ends early is a violation.
-        """
+        This uses the local clock, in order to catch windows that end early because the cluster's
+        clock jumped."""
         return now - self.began >= self.limiter.window_ms / 1000 - CLOCK_TOLERANCE_S
 
     def _explain(self, node):

@@ -1,4 +1,4 @@
-"""Checks that a healthy, connected majority keeps accepting writes and holds few elections.
+"""Checks that a healthy, connected majority keeps accepting writes without repeated elections.
 
 The thresholds below are generous, so that a busy test machine does not exceed them. They catch a
 cluster that stalls until the fault ends, or that holds one election after another."""
@@ -28,11 +28,10 @@ def longest_pause(calls, began, ended):
 
 
 def violations(calls, healthy, began, ended, terms):
-    """Returns the liveness violations of one fault.
+    """Returns the liveness violations during one fault, which lasted from `began` to `ended`.
 
-    The fault lasted from `began` to `ended`, and did not touch the nodes in `healthy`. `terms` is the number of Raft
-    terms that began meanwhile.
-    """
+    `healthy` lists the nodes that had to keep accepting writes. `terms` is the number of Raft terms
+    that began meanwhile."""
     problems = []
     for node in healthy:
         writes = [call for call in calls if call.node == node and is_write(call)]

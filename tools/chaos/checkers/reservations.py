@@ -1,8 +1,8 @@
 """Checks that each reservation was settled exactly once.
 
-A client reserves requests, and retries the commit until a node confirms it. Some commits arrive
-after the expiry, and some responses are lost. In the end, exactly the committed cost must be
-counted, and nothing may remain reserved."""
+A client reserves part of a rate limit, and then retries the commit until a node acknowledges it.
+Some commits arrive after the reservation has expired, and some responses are lost. In the end, the
+limiter's count must equal the total committed cost, and nothing may remain reserved."""
 
 from checkers.history import Limiter, Outcome
 
@@ -11,7 +11,7 @@ LIMITER = Limiter(1_000_000, HOUR_MS)
 # The amount that each client reserves, and the amount that it commits.
 RESERVED, COST = 3, 1
 TTL_MS = 1_000
-# The time after the last call by which the cluster must have expired all open reservations.
+# How long to wait, after the clients stop, for the remaining reservations to expire.
 EXPIRY_TIMEOUT_S = 8.0
 
 
@@ -20,9 +20,10 @@ def body(identifier):
 
 
 def expected(calls):
-    """Returns the minimum and maximum valid final count of each identifier.
+    """Returns the (minimum, maximum) bounds on each identifier's final count.
 
-    The minimum includes only acknowledged commits. The maximum adds those with unknown outcomes."""
+    The minimum is the total cost of the acknowledged commits. The maximum also includes the commits
+    whose outcome is unknown."""
     outcomes = {}
     for call in calls:
         if call.kind == "reserve":

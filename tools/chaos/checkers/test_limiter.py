@@ -171,7 +171,7 @@ class InvalidHistories(unittest.TestCase):
         self.assert_violation(calls, requests=1, window_ms=200)
 
     def test_wrong_count_planted_in_random_histories_is_detected(self):
-        """Changes the remaining count of one allowed check by one in each valid history."""
+        """Plants an off-by-one error in one response's `remaining`, in each valid history."""
         detected = tried = 0
         for seed in range(200):
             calls = simulate_history(seed, 1000, unknown_share=0)

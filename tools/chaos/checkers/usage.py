@@ -1,7 +1,7 @@
 """Checks that each customer is billed exactly the cost of their allowed requests.
 
 Billing periods last one second, so that several of them end during a fault. Each client retries a
-check with the same Idempotency-Key until it gets a response, so it knows its exact usage.
+check with the same Idempotency-Key until it gets a response, so every outcome is known.
 
 An additional customer exercises prepaid credits, with reservations, commits and refunds."""
 
@@ -22,7 +22,7 @@ PREPAID_TYPE = "prepaid"
 PREPAID_POLICY = {"limits": [{"name": "tokens", "requests": 0, "period": "year", "metered": True}]}
 ALLOWANCE, TOP_UP, ESTIMATE = 100, 60, 20
 THINK_TIME_S, RETRY_S = 0.05, 0.2
-# How long after a test round the nodes may take to respond and to close all billing periods.
+# After a test round, the nodes have this long to answer retries and close all billing periods.
 FINISH_TIMEOUT_S = 60.0
 
 
@@ -63,7 +63,7 @@ class Customers:
         return problems
 
     async def _check_prepaid(self, client):
-        """Returns a violation if the bill differs from the spending, or credits remain reserved."""
+        """Returns a violation if the prepaid customer's reported usage or balance is wrong."""
         _, page = await self._retry(client, 0, "GET", "/usage?" + urlencode(self.prepaid))
         _, peek = await self._retry(client, 0, "POST", "/check", self.prepaid | {"cost": 0})
         sums = [sum(period[field] for period in page["periods"]) for field in ("total", "overage")]
@@ -108,7 +108,8 @@ class Customers:
             await send(
                 f"{policy}/plans/pro", {"limits": {"tokens": {"requests": ALLOWANCE}}}, "PUT"
             )
-            # Start the billing period a day ago, so that it cannot end during the test round.
+            # Backdate the billing period's start by a day, to keep the test far from its
+            # boundaries.
             period = {"anchorTime": (int(time.time()) - 86_400) * 1000}
             await send("/terms", self.prepaid | {"plan": "pro", "billingPeriod": period})
             reservation = self.prepaid | {"cost": ESTIMATE, "ttlMs": 3_600_000}

@@ -16,18 +16,19 @@ class Fault:
     description = ""
     # The fault's duration is chosen at random from this range.
     duration_range_s = (3.0, 6.0)
-    # Required capabilities: "network", "preload" or "mount".
+    # What the fault needs from the machine: "network" (network namespaces), "preload" (LD_PRELOAD
+    # libraries) or "mount" (private mounts). The fault is skipped if one is missing.
     needs = ()
-    # If true, any failed request fails the round.
+    # If true, clients must see no errors, apart from a few cleanly closed connections.
     is_graceful = False
-    # If true, the fault may roll back the audit log. Nodes may then reject a change feed cursor
-    # from before the rollback, so the feed's reader is allowed to start over.
+    # If true, the fault may roll back the audit log. A rollback can invalidate change feed cursors,
+    # so the feed's reader is allowed to start over.
     loses_entries = False
     # The nodes that must accept writes between `inject` and `heal`, because they belong to a
     # healthy, connected majority.
     healthy = ()
-    # The role of the node to target, which `pick_victim` stores in `self.node`. None if the fault
-    # chooses its own nodes.
+    # Which node `pick_victim` chooses: "leader", "follower" or "any". Leave this as None if the
+    # fault chooses its own nodes.
     target = None
 
     def __init__(self, cluster, rng, result):
@@ -43,7 +44,7 @@ class Fault:
         """Starts the fault."""
 
     async def sustain(self):
-        """Runs until it is cancelled, when the fault's time is over."""
+        """Keeps the fault active. The test round cancels this coroutine when the time is up."""
         await asyncio.Future()
 
     async def heal(self):
@@ -58,7 +59,7 @@ class Fault:
         return self.random.sample(NODES, len(NODES))
 
     async def pick(self, role):
-        """Returns a node whose role is "leader", "follower" or "any"."""
+        """Returns the leader, a random follower, or any node, as `role` specifies."""
         leader = await self.cluster.leader()
         # "any" picks the leader half of the time, because leader faults are the riskiest.
         if role == "leader" or (role == "any" and self.random.random() < 0.5):
@@ -96,7 +97,7 @@ class NetworkFault(Fault):
 
 
 class IsolatingFault(NetworkFault):
-    """A fault of one node's connections. The other nodes must keep accepting writes."""
+    """A fault that disrupts one node's connections. The other nodes must keep accepting writes."""
 
     target = "any"
 

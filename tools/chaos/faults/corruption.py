@@ -14,7 +14,7 @@ from tallykeep_testing import Failure
 from tallykeep_testing.run import say
 
 FILL_TIMEOUT_S = 60
-# The time that a node may take to stop serving after it reads corrupt bytes.
+# After a node reads corrupt bytes, it should stop serving within this time.
 DETECTION_DELAY_S = 1.0
 # An audit entry that is older than the retention period. Importing it grows the Raft log, but not
 # the stored state, because the state machine discards the entry.
@@ -57,8 +57,8 @@ class CorruptTable(Fault):
         await self.corrupt(node)
         self.cluster.start(lagging)
         await self.cluster.wait_ready(*self.others(node))
-        # Make the node read every file, so that it notices the corruption. It reads some files only
-        # at startup, and the rest when `wait_readable` requests a hash of its state.
+        # Make the node read every file, so that it notices the corruption. The node reads some
+        # files at startup, and the rest when `wait_readable` asks it to hash its state.
         self.cluster.restart(node)
         await self.cluster.wait_readable(node)
         self.repair()
@@ -72,12 +72,12 @@ class CorruptTable(Fault):
 
     async def corrupt(self, node):
         self.flip(node)
-        # Purge the Raft log, so that the lagging node needs a snapshot. That snapshot would contain
-        # the corrupt file if the corruption went undetected.
+        # Give the corruption a chance to spread: once the Raft log is purged, the lagging node must
+        # catch up from a snapshot of the data files.
         await self._purge_log(node)
 
     async def _purge_log(self, node):
-        """Writes until the node has purged its Raft log. Returns false if it stops serving."""
+        """Writes until the node purges its Raft log. Returns false if the node stops serving."""
         target_index = await self.cluster.metric(node, "tallykeep_raft_last_log_index")
         deadline = time.monotonic() + FILL_TIMEOUT_S
         while target_index is not None and time.monotonic() < deadline:

@@ -1,8 +1,8 @@
 """Faults that give a node an incomplete, foreign or outdated data directory, or a new address.
 
-Several faults also kill the other two nodes. The node `late` is killed first, so it misses the
-newest writes. The node `last` has those writes, but restarts last. Until it does, the damaged node
-and `late` must not form a majority, because that would lose acknowledged writes."""
+Several faults also kill the other two nodes, called `late` and `last`. `late` is killed first, so
+it misses the newest writes. `last` has those writes, but is the last to restart. While `last` is
+down, the damaged node and `late` must not elect a leader, or acknowledged writes would be lost."""
 
 import asyncio
 import re
@@ -13,7 +13,7 @@ from net.topology import NODES
 from tallykeep_testing import Failure
 from tallykeep_testing.run import say
 
-# The time within which each node reports its log position to all others.
+# How long to wait for the nodes to tell each other their Raft log positions.
 POSITION_REPORT_S = 2.0
 
 
@@ -125,7 +125,9 @@ class OnlyHolderOff(Fault):
             await self._verify_salvage()
 
     async def _verify_salvage(self):
-        """Verifies that the entries which the cluster lost can be salvaged from quarantine."""
+        """Verifies that `tallykeep salvage` can export the entries that the cluster lost.
+
+        Their only copy is in the old data that `self.holder` moved to its quarantine directory."""
         copies = self.cluster.quarantined(self.holder)
         if not copies:
             raise Failure(f"node {self.holder} has dropped the only copy of acknowledged entries")

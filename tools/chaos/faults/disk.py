@@ -11,12 +11,12 @@ from net import isolation
 from tallykeep_testing import Failure
 from tallykeep_testing.run import say
 
-# The initial free space on the tmpfs that `DiskFull` mounts. It is twice the node's
-# `disk_reserve_bytes`, so the node starts with enough space.
+# The initial free space on the tmpfs that `DiskFull` mounts. This is twice the minimum that the
+# node tries to keep free (`disk_reserve_bytes`).
 FREE_BYTES = 128 * 1024 * 1024
-# The free space that remains once the disk counts as full. It is less than a quarter of the node's
-# `disk_reserve_bytes`. The disk is filled gradually, because a suddenly full disk makes the node
-# exit (docs/decisions/0012).
+# `DiskFull` leaves this much space free. That is under a quarter of `disk_reserve_bytes`, so the
+# node treats the disk as full. The fault fills the disk gradually, because a node exits if space
+# runs out suddenly (docs/decisions/0012).
 REMAINING_BYTES = 8 * 1024 * 1024
 FILL_BYTES = 1024 * 1024
 FILL_PAUSE_S = 0.02
@@ -55,7 +55,7 @@ class DiskFull(Fault):
         self.ballast = self.directory / "ballast"
 
     async def sustain(self):
-        """Fills the disk until `REMAINING_BYTES` are free, and refills any freed space."""
+        """Keeps writing to a ballast file, so that only about `REMAINING_BYTES` stay free."""
         chunk = bytes(FILL_BYTES)
         with open(self.ballast, "ab", buffering=0) as file:
             while True:
@@ -67,7 +67,7 @@ class DiskFull(Fault):
         self.ballast.unlink()
         try:
             await self.cluster.wait_ready(self.node, timeout_s=RECOVERY_TIMEOUT_S)
-            # Also wait for the node to catch up, because it can be ready before it applies writes.
+            # A node can report that it is ready before it has applied the writes that it missed.
             await self.cluster.wait_caught_up(self.node, timeout_s=RECOVERY_TIMEOUT_S)
             self.note("recovered without a restart")
         except Failure as failure:

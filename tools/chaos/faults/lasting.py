@@ -1,4 +1,6 @@
-"""Long network faults that leave a majority connected, which must keep serving (liveness.py)."""
+"""Long network faults during which a majority of the nodes stays connected.
+
+That majority must keep accepting writes. See checkers/liveness.py."""
 
 from checkers.liveness import WRITE_PAUSE_S_MAX
 from faults.base import IsolatingFault, NetworkFault
@@ -6,7 +8,8 @@ from net import dns
 from net.topology import NODES
 from tallykeep_testing.run import say
 
-# These faults outlast the permitted write pause, so a cluster cannot pass by waiting them out.
+# Each fault lasts longer than `WRITE_PAUSE_S_MAX`, so a cluster that stalls until the fault ends
+# fails the liveness check.
 LASTING_S = (WRITE_PAUSE_S_MAX + 8, WRITE_PAUSE_S_MAX + 15)
 
 

@@ -78,8 +78,8 @@ class RollingRestart(Fault):
     description = "SIGTERM of each node in turn; no request may fail"
     duration_range_s = (0.0, 0.0)
     is_graceful = True
-    # Tolerate one failure per client and restart, because in HTTP/1.1 a server may close a
-    # connection just as a request is sent.
+    # Each client may lose one request per restart, because an HTTP/1.1 server can close a
+    # connection just as the client sends a request.
     closed_connections_max = CLIENTS * len(NODES)
 
     async def inject(self):

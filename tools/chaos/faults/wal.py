@@ -12,8 +12,7 @@ import dataclasses
 BLOCK_BYTES = 32 * 1024
 HEADER_BYTES = 7
 RECYCLED_HEADER_BYTES = 11
-# Record types whose header includes the file number, such as full, first, middle and last fragments
-# (5 to 8) and the timestamp size record (11).
+# The record types of recyclable files. Their headers include the file number.
 RECYCLED_TYPES = frozenset([5, 6, 7, 8, 11, 131])
 PADDING_TYPE = 0
 TYPES = frozenset([1, 2, 3, 4, 9, 10, 130]) | RECYCLED_TYPES

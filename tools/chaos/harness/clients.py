@@ -1,8 +1,8 @@
 """Clients that call all nodes continuously, and record every call.
 
-Each test round uses its own rate limit identifiers, so that it can be checked independently. The
-identifiers also change every `GENERATION_S`, which keeps each limiter's history short enough for
-the linearizability checker."""
+Each test round uses its own rate limit identifiers, so that rounds are independent. The identifiers
+also change every `GENERATION_S`, which keeps each limiter's history short enough for the
+linearizability checker."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ from tallykeep_testing import Failure
 CLIENTS = 24
 # Mean pause between two calls of one client.
 THINK_TIME_S = 0.03
-# How long a client avoids its node after a failed call.
+# After a failed call, a client uses another node for this long before it returns to its usual one.
 AVOID_NODE_S = 1.0
 # How long clients use an identifier before they switch to a new one.
 GENERATION_S = 1.5
@@ -36,12 +36,12 @@ LIMITERS = (
     Limiter(6, 300),
     Limiter(1_000_000, 700),
 )
-# Percentages of all calls. The rest are checks.
+# The share of each kind of call, in percent. The remaining calls are rate limit checks.
 RESETS, LOGS, QUERIES, RESERVATIONS = 2, 30, 3, 10
 CLIENT_IDS = re.compile(rb'"details":\{"own":"([^"]*)"')
-# The field of a response that the history records, by the kind of call.
+# For each kind of call, the response field to record in the history.
 RESULT_FIELDS = {"reserve": "reservation", "commit": "state", "log": "id", "reset": "success"}
-# The page size of a query. It far exceeds the entries of one user id, so one page is enough.
+# The page size for queries. No user id has nearly this many entries, so one page is enough.
 QUERY_LIMIT = 10_000
 
 
@@ -67,7 +67,7 @@ class Clients:
         await asyncio.gather(*self.tasks)
 
     def check_alive(self):
-        """Raises an error if a client has exited, because of a bug or a malformed response."""
+        """Raises an error if any client task has ended early."""
         for task in self.tasks:
             if task.done():
                 task.result()
@@ -77,7 +77,7 @@ class Clients:
         home = NODES[number % len(NODES)]
         node, avoid_until = home, 0.0
         count = 0
-        # The last reserve call, until its commit is acknowledged.
+        # The reserve call that this client has yet to commit, if any.
         reserved = None
         with wire.Client(self.network) as client:
             while not self.stopping:
@@ -125,7 +125,7 @@ class Clients:
         return "check", identifier, "/check", LIMITERS[slot].check_body(identifier), ""
 
     async def _call_with_failover(self, client, node, kind, key, path, body, client_id):
-        """Calls `node` or, if the connection fails before anything is sent, the next node."""
+        """Calls `node`. If the client cannot connect, it tries the other nodes in turn."""
         for _ in NODES:
             call = await send_call(client, node, kind, key, path, body, client_id)
             if call.reason != NOT_CONNECTED:
@@ -155,9 +155,9 @@ class Clients:
         ]
 
     async def recheck_limiters(self):
-        """Adds a final check of each limiter to the history.
+        """Sends one last /check request for each limiter, and adds the calls to the history.
 
-        Its count reveals whether earlier calls were lost or applied twice."""
+        The counts in the responses reveal whether earlier calls were lost or applied twice."""
         with wire.Client(self.network) as client:
             for position, (identifier, limiter) in enumerate(self.limiters.items()):
                 node = NODES[position % len(NODES)]
@@ -171,7 +171,7 @@ def _next_node(node):
 
 
 async def send_call(client, node, kind, key, path, body, client_id=""):
-    """Sends one request, and returns its record. The call ends when the response is read."""
+    """Sends one request, and returns a `Call` with its timing and outcome."""
     began = time.monotonic()
     status, response = await client.request("POST", node, path, body)
     call = Call(kind, key, node, began, time.monotonic(), Outcome.DONE, client_id=client_id)

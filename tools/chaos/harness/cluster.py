@@ -18,7 +18,7 @@ READY_TIMEOUT_S = 60
 STOP_TIMEOUT_S = 15
 EQUAL_TIMEOUT_S = 30
 CAUGHT_UP_TIMEOUT_S = 15
-# This timeout is long, because a hash reads the whole state and an export reads all entries.
+# The timeout for /admin/hash and /export. It is long, because both scan a lot of data.
 READ_TIMEOUT_S = 120
 
 # `snapshot_log_bytes` is small, so that the Raft log is purged within a minute, and a lagging node
@@ -64,7 +64,7 @@ class NodeLagging(Failure):
 
 
 class Cluster(Servers):
-    """The nodes of one run. They are killed when this process exits, for whatever reason."""
+    """The nodes of one run. The kernel kills them when this process exits, even if it crashes."""
 
     def __init__(self, binary, directory, network, preloads):
         super().__init__(directory)
@@ -74,7 +74,7 @@ class Cluster(Servers):
         self.preloads = preloads
         self.client = Client(network)
         self.peer_ports = {node: free_port() for node in NODES}
-        # The host name by which peers reach each node. Nodes without one use their IP address.
+        # The host name by which peers reach each node. The default is the node's IP address.
         self.hosts = {}
         for node in NODES:
             self.configure(node)
@@ -102,7 +102,7 @@ class Cluster(Servers):
         self.config_file(node).write_text(text, encoding="utf-8")
 
     def move(self, *nodes):
-        """Assigns new peer ports to stopped nodes. Only their own configuration files change."""
+        """Assigns new peer ports to stopped nodes. Only those nodes are reconfigured."""
         self.peer_ports |= {node: free_port() for node in nodes}
         for node in nodes:
             self.configure(node)
@@ -154,7 +154,7 @@ class Cluster(Servers):
                 path.unlink()
 
     def quarantined(self, node):
-        """Returns the directories that a node has quarantined, oldest first."""
+        """Returns the directories in which a node kept its data before rebuilds, oldest first."""
         return sorted(self.data(node).glob("quarantine/*"))
 
     def remove_quarantined(self, node):
@@ -188,11 +188,11 @@ class Cluster(Servers):
         )
 
     async def get(self, node, path, timeout_s=5.0):
-        """Returns the JSON of the response, or None unless the node responds with 200."""
+        """Sends a GET. Returns the parsed JSON if the status is 200, and None otherwise."""
         return await self._request("GET", node, path, None, timeout_s)
 
     async def post(self, node, path, body, timeout_s=5.5):
-        """Posts JSON. Returns the JSON of the response, or None unless the status is 200."""
+        """Sends a POST. Returns the parsed JSON if the status is 200, and None otherwise."""
         return await self._request("POST", node, path, body, timeout_s)
 
     async def _request(self, *request):
@@ -200,7 +200,7 @@ class Cluster(Servers):
         return json.loads(body) if status == 200 else None
 
     async def count(self, node, type_):
-        """Returns the number of entries of a type, up to one page, or None if the query fails."""
+        """Counts the audit entries of `type_` in the first query page. Returns None on failure."""
         page = await self.post(node, "/query", {"type": type_, "startTime": 0})
         return page and page["count"]
 
@@ -230,7 +230,7 @@ class Cluster(Servers):
         raise Failure(f"the nodes know the addresses {known} instead of {expected}")
 
     async def wait_readable(self, node):
-        """Waits until a node is ready, and has read its whole state."""
+        """Waits until a node can hash its whole state, and is still ready afterwards."""
         async for _ in polling(READY_TIMEOUT_S):
             await self.wait_ready(node)
             if await self.get(node, "/admin/hash", READ_TIMEOUT_S) and await self.is_ready(node):
@@ -255,7 +255,9 @@ class Cluster(Servers):
         return await self.get(node, "/admin/cluster", 2.0)
 
     async def leader(self):
-        """Waits for a leader, and returns its id. Among several, the highest Raft term wins."""
+        """Waits for a leader, and returns its id.
+
+        If several nodes claim to lead, this picks the one with the highest Raft term."""
         async for _ in polling(READY_TIMEOUT_S):
             reports = await self._reports()
             leading = [report for report in reports if report["leader"] == report["id"]]
@@ -264,7 +266,9 @@ class Cluster(Servers):
         raise Failure(f"there is no leader after {READY_TIMEOUT_S} s")
 
     async def wait_replicated(self, *nodes):
-        """Waits until this majority has applied every entry that may have been acknowledged."""
+        """Waits until `nodes` have applied every Raft entry that may have been acknowledged.
+
+        `nodes` must be a majority of the cluster."""
         target_index = None
         async for _ in polling(READY_TIMEOUT_S):
             reports = [await self.report(node) for node in nodes]
@@ -304,8 +308,8 @@ class Cluster(Servers):
     async def compare_states(self):
         """Compares the nodes' state hashes at the same applied index, and returns the violations.
 
-        The index advances even without clients, because expired rate limit windows are deleted
-        through Raft. So this polls all nodes concurrently, until all have reported the same index.
+        The applied index advances even in an idle cluster, so it may take several polls to get a
+        hash from every node at the same index.
         """
         for path, pick in (
             ("/admin/cluster", lambda report: report["stateHash"]),

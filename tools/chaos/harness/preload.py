@@ -8,7 +8,7 @@ SOURCE = Path(__file__).with_name("slowdisk.c")
 
 
 class Preload:
-    """The libraries of one node, in a directory of its own."""
+    """Builds one node's LD_PRELOAD libraries in `directory`, and controls them."""
 
     def __init__(self, directory):
         directory.mkdir()

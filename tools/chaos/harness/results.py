@@ -48,7 +48,7 @@ def table(rounds, skipped, failed):
 
 
 def _group_notes(notes):
-    """Yields one list item for each group of notes that differ only in their numbers."""
+    """Yields the notes as Markdown bullets. Notes that differ only in their digits are merged."""
     groups = {}
     for note in notes:
         groups.setdefault(re.sub(r"\d+", "0", note), []).append(note)

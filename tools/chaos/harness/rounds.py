@@ -43,9 +43,9 @@ class Round:
     operations: int = 0
     failed: int = 0
     unknown: int = 0
-    # Number of unknown outcomes whose connection was closed cleanly before the response.
+    # How many of the `unknown` calls ended with a cleanly closed connection instead of a response.
     closed: int = 0
-    # The longest gaps between successful responses, and between successful writes.
+    # The longest time without any successful call, and the longest without a successful write.
     pause_s: float = 0.0
     write_pause_s: float = 0.0
     # Number of Raft terms that began during the round.
@@ -58,7 +58,8 @@ class Round:
     notes: list = dataclasses.field(default_factory=list)
     # Number of unsuccessful calls, by error.
     reasons: dict = dataclasses.field(default_factory=dict)
-    # The size and hash of this round's audit log, which are verified again at the end of the run.
+    # The number of audit entries from this round, and their hash. `recheck_logs` verifies the hash
+    # again at the end of the run.
     entries: int = 0
     log_hash: str = ""
 
@@ -68,7 +69,7 @@ class Round:
 
     @property
     def passed(self):
-        # A history on which the checker gave up is not proven correct, so it fails the round.
+        # The round also fails if the linearizability checker gave up (`undecided`).
         return not self.violations and not self.failures and not self.undecided
 
 
@@ -86,8 +87,8 @@ class Rounds:
     async def run(self, fault_type):
         """Runs one round with the given fault, and records its result."""
         number = len(self.done) + 1
-        # The round's name seeds its random generator. Number rounds per fault, so that the seed
-        # does not depend on which other faults run.
+        # Number the rounds of each fault separately, so that a round's random seed does not depend
+        # on which other faults run.
         earlier_rounds = sum(result.fault == fault_type.name for result in self.done)
         name = f"{fault_type.name}-{earlier_rounds + 1}"
         rng = random.Random(f"{self.seed}/{name}")
@@ -170,8 +171,8 @@ class Rounds:
     async def _wait_recovered(self, result):
         """Waits until all nodes have caught up.
 
-        A node that stays behind fails the round. It is restarted so that the run can continue, and
-        its data is wiped if a restart does not help."""
+        If a node stays behind, the round fails, and the node is restarted so that the run can
+        continue. If a restart does not help, the node's data is wiped."""
         for attempt in range(2 * len(NODES)):
             try:
                 await self.cluster.wait_ready()

@@ -1,8 +1,7 @@
 // An LD_PRELOAD library that simulates a slow disk.
 //
 // CHAOS_DISK names a file that contains a delay in nanoseconds, as a 64-bit integer that may change
-// at any time. Every fsync and fdatasync first sleeps for that delay. Unsynced writes are not
-// delayed, as with a page cache.
+// at any time. Every fsync and fdatasync first sleeps for that delay. Plain writes are not delayed.
 
 #define _GNU_SOURCE
 #include <fcntl.h>

@@ -5,7 +5,7 @@ import json
 
 from checkers import history
 
-# Longer than a node's own deadline of 5 s, so that its error response arrives.
+# A node times out a request after 5 s. Wait a little longer, to receive its error response.
 CALL_TIMEOUT_S = 5.5
 CONNECT_TIMEOUT_S = 1.0
 
@@ -68,7 +68,7 @@ class Client:
 
 
 async def _read_response(reader):
-    """Reads a response. Returns its status, its body, and whether it closes the connection."""
+    """Reads a response. Returns (status, body, whether the server will close the connection)."""
     head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
     status_line, *lines = head.split("\r\n")
     headers = {}

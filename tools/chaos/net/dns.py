@@ -1,4 +1,4 @@
-"""A name server for the nodes (RFC 1035), which can be told to stop responding."""
+"""A DNS server (RFC 1035) that resolves the nodes' names. A fault can make it stop responding."""
 
 import asyncio
 import re
@@ -22,7 +22,7 @@ def name(node):
 
 
 class NameServer(asyncio.DatagramProtocol):
-    """The only name server of this process and its children, from `start` to `close`."""
+    """Receives all DNS queries of this process and its children between `start` and `close`."""
 
     def __init__(self):
         self.is_silent = False

@@ -1,9 +1,9 @@
 """Creates private network namespaces and mounts, which disappear with this process.
 
-Only system calls are used, so neither `ip` nor iptables is needed. Each node has a namespace with
-one TUN device, whose packets switch.py forwards. So does this process, which runs the clients. The
-namespaces are anonymous, so the kernel removes them, with their devices and mounts, when their last
-process exits.
+Only system calls are used, so neither `ip` nor iptables is needed. Each node gets a namespace with
+one TUN device, and so does this process, which runs the clients. switch.py forwards packets between
+the devices. The namespaces are anonymous, so the kernel removes each one when its last process
+exits.
 
 Sources: namespaces(7), user_namespaces(7), netdevice(7), and the kernel's
 Documentation/networking/tuntap.rst."""
@@ -36,7 +36,8 @@ SIOCSIFMTU = 0x8922
 SIOCSIFTXQLEN = 0x8943
 IFF_UP = 0x1
 MTU_BYTES = 1500
-# The queue is long, so that a delay in scheduling the switch causes no unintended packet loss.
+# The length of a TUN device's queue. It is large, so that no packets are dropped while the switch
+# process waits for a CPU.
 QUEUE_PACKETS = 10_000
 
 NETWORK = "10.77.0."
@@ -52,14 +53,14 @@ def _call(name, *arguments):
 
 
 def address(host):
-    """Returns the IP address that `attach` assigns to a host number from 1 to 254."""
+    """Returns the IP address of `host`, which is a number from 1 to 254."""
     return f"{NETWORK}{host}"
 
 
 def enter():
-    """Moves this process into new namespaces. Returns None, or the reason why it cannot."""
-    # Try it in a throwaway child process first. If the setup failed halfway in this process, the
-    # process could not return to its original namespaces.
+    """Moves this process into new namespaces. Returns None on success, or an error message."""
+    # Test the setup in a throwaway child process first, because a half-finished setup cannot be
+    # undone.
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
@@ -120,10 +121,10 @@ def attach(host):
 
 
 def bind_child(namespace=None):
-    """Moves a child process into `namespace`, and has the kernel kill it when its parent exits.
+    """Ties a forked child's lifetime to its parent, and moves the child into `namespace` if given.
 
-    Fork the child from the main thread, because the kernel kills it when the forking thread exits.
-    """
+    Call this in the child. Fork from the main thread, because the kernel kills the child as soon as
+    the forking thread exits."""
     _call("prctl", PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if namespace is not None:
         _call("setns", namespace, CLONE_NEWNET)

@@ -2,7 +2,7 @@
 
 import struct
 
-# Offsets in the IP header of the protocol, and of the last byte of the destination address.
+# Byte offsets in the IPv4 header. `DESTINATION` is the last byte of the destination address.
 PROTOCOL = 9
 DESTINATION = 19
 TCP = 6

@@ -2,13 +2,13 @@
 
 `control` is the file descriptor of a socket. `devices` maps the last byte of each host's address to
 the file descriptor of its TUN device. Each line on the socket is a JSON list of [source,
-destination, rule], which replaces all earlier rules and is acknowledged with a line. The switch
-exits when the socket is closed.
+destination, rule] triples. The switch replaces all its rules with that list, and replies "done".
+The switch exits when the socket is closed.
 
 A rule is {"loss": 0 to 1, "delay_ms": n, "jitter_ms": n}, where each field defaults to 0. A loss of
 1 blocks the link. Jitter adds a random delay, which also reorders packets. With "reset": true, the
 switch responds like a closed TCP port. "port": n restricts the rule to that destination port, and
-"above_bytes": n restricts it to larger packets."""
+"above_bytes": n restricts it to packets of more than n bytes."""
 
 import contextlib
 import json
@@ -50,8 +50,8 @@ class Switch:
                     return
 
     def _read_rules(self):
-        # A temporary buffered reader is safe here. It cannot read past this line, because the
-        # sender waits for an acknowledgement before it sends the next line.
+        # A temporary buffered reader loses no data here, because the sender waits for "done" before
+        # it sends the next line.
         with open(self.control, "rb", closefd=False) as file:
             if not (text := file.readline()):
                 return False

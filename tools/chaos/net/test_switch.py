@@ -12,7 +12,7 @@ from net.switch import Switch
 
 
 def packet(destination, payload):
-    """Builds an IPv4 packet with only the version and the last byte of the destination set."""
+    """Builds a minimal IPv4 packet. `destination` is the last byte of the destination address."""
     return bytes([0x45]) + bytes(18) + bytes([destination]) + payload
 
 
@@ -107,7 +107,8 @@ class Rules(unittest.TestCase):
         self.set_rules([1, 2, {"loss": 0.5}])
         for _ in range(200):
             self.send(1, 2, b"x")
-            # Wait for the switch after each packet, because a socket's queue is short.
+            # Wait for the switch to deliver a packet to host 3, so that this loop cannot outrun the
+            # switch and fill the socket's queue.
             self.send(1, 3, b"next")
             self.receive(3)
         self.set_rules()

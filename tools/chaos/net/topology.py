@@ -12,7 +12,7 @@ from tallykeep_testing import Failure
 from tallykeep_testing.ports import free_port
 
 NODES = (1, 2, 3)
-# The host number of this process, which runs all clients.
+# The last byte of the clients' IP address. All clients run in this process.
 CLIENTS = 9
 ALL_HOSTS = (*NODES, CLIENTS)
 # The switch carries all traffic, so it gets a higher scheduling priority.
@@ -26,7 +26,8 @@ class Namespaces:
 
     def __init__(self, seed):
         self.namespaces, devices = {}, {}
-        # This process stays in the last namespace, which is that of the clients.
+        # Each `attach` moves this process into a new namespace. `CLIENTS` comes last, so this
+        # process ends up in the clients' namespace.
         for host in ALL_HOSTS:
             self.namespaces[host], devices[host] = isolation.attach(host)
         self.control, switch_end = socket.socketpair()
@@ -81,7 +82,7 @@ class Namespaces:
 
 
 class Loopback:
-    """A network with all nodes on 127.0.0.1, which does not support network faults."""
+    """A network with all nodes on 127.0.0.1. Network faults cannot be injected into it."""
 
     name = "all nodes on loopback"
 

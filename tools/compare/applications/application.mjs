@@ -16,7 +16,8 @@ import { Client } from "tallykeep-client";
 const [client, ...addresses] = process.argv.slice(2);
 const LIMIT = { requests: 1_000_000_000, windowMs: 60_000 };
 const IDENTIFIERS = Array.from({ length: 10_000 }, (_, number) => `user-${number}`);
-// The credits that a request reserves, and those that it spends. scenarios.py checks the balances.
+// A reservation holds ESTIMATE credits, and a request spends PRICE. Keep PRICE in sync with
+// scenarios.py.
 const [ESTIMATE, PRICE] = [20, 7];
 const DEBIT = "update wallet set balance = balance - $2 where id = $1 and balance >= $2 returning id";
 const STATEMENTS = {
@@ -26,8 +27,8 @@ const STATEMENTS = {
     update wallet set balance = balance + h.amount - $2 from h where wallet.id = h.wallet returning wallet.id`,
 };
 
-// Each method returns a factory for callers. A caller takes an identifier, and resolves with
-// whether the server allowed the request.
+// Each method sets up one client library, and returns a function that creates callers. A caller is
+// an async function that sends one request for an identifier, and returns true if it was allowed.
 const CLIENTS = {
   tallykeep() {
     const tallykeep = new Client({ endpoints: addresses, token: process.env.TALLYKEEP_TOKEN });
@@ -88,8 +89,8 @@ const CLIENTS = {
     grpc(
       "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
       (user) => [field(1, "bench"), field(2, field(1, Buffer.concat([field(1, "user"), field(2, user)])))],
-      // Require the code OK, and a response long enough to contain a limit. The server also returns
-      // OK if no policy matches, but then it counts nothing, which would invalidate the benchmark.
+      // The first two bytes encode the status OK. Check the length too, because the server returns
+      // a shorter OK response if no rate limit policy matches.
       (response) => response[0] === 0x08 && response[1] === 1 && response.length > 12,
     ),
 
@@ -105,7 +106,7 @@ function loadScript(redis) {
   return redis.script("LOAD", readFileSync(new URL("fixed_window.lua", import.meta.url), "utf8"));
 }
 
-/** Returns a function that runs a statement of STATEMENTS, and resolves with the `id` of the row that it changed. */
+/** Returns an async function that runs one of STATEMENTS by name. That function returns the changed row's `id`. */
 function connectToPostgres() {
   // Limit the pool to 32 connections, because more would only compete for cores and locks.
   const pool = new pg.Pool({ connectionString: addresses[0], max: 32, idleTimeoutMillis: 0 });
@@ -118,7 +119,7 @@ function field(number, content) {
   return Buffer.concat([Buffer.of((number << 3) | 2, content.length), Buffer.from(content)]);
 }
 
-/** Returns a factory for callers of a gRPC method, which share one connection per address. */
+/** Returns a function that creates callers of a gRPC method. The callers share one connection per address. */
 function grpc(path, fieldsOf, isAdmitted) {
   const headers = { ":method": "POST", ":path": path, "content-type": "application/grpc", te: "trailers" };
   const sessions = [];

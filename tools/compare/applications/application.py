@@ -21,8 +21,8 @@ SCRIPT = Path(__file__).with_name("fixed_window.lua").read_text(encoding="utf-8"
 CONNECTIONS_MAX = 256
 
 
-# Each factory below returns a function that reports whether the server allowed an identifier. The
-# blocking variants never suspend, so the event loop does not affect their results.
+# Each factory below returns an async function that sends one check, and returns true if the server
+# allowed it. The blocking clients use the same async interface, but never yield to the event loop.
 def tallykeep_blocking():
     client = tallykeep.Client(ADDRESSES)
 

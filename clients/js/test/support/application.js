@@ -21,8 +21,8 @@ const ROUTES = {
     const killLeader = async () => (await fetch(killUrl)).text();
     prepared = { client: new Client({ url, timeoutMs: 60_000 }), scenarios, killLeader };
   },
-  // This route must not read a request body. It tests for a Deno bug in which `setImmediate` callbacks do not run
-  // (denoland/deno#34369), and any I/O before the client's first call would hide that bug.
+  // This route tests for a Deno bug that delays `setImmediate` callbacks (denoland/deno#34369). Reading a request body
+  // would hide the bug, so the scenario's name is passed in the URL.
   "/scenario": (request, ctx) => {
     const { client, scenarios, killLeader } = prepared;
     return runScenario(client, scenarios[new URL(request.url).searchParams.get("name")], { ctx, killLeader });

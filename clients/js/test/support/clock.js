@@ -1,6 +1,6 @@
 /**
- * Freezes the client's clock, so that a busy machine causes no timeouts or hedging. Returns a function that advances
- * it.
+ * Freezes the client's clock, so that requests do not time out or get resent on a busy machine. Returns a function that
+ * advances the clock.
  */
 export function stopClock(context) {
   let nowMs = Math.ceil(performance.now());

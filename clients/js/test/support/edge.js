@@ -16,8 +16,8 @@ const { outputFiles } = await build({
   write: false,
 });
 
-// Define Node.js APIs as functions that throw, as Next.js does, to test that the client does not mistake this runtime
-// for Node.js.
+// Next.js replaces Node.js APIs with functions that throw. Do the same here, to test that the client does not mistake
+// this runtime for Node.js.
 function unsupported() {
   throw new Error("A Node.js API is used which is not supported in the Edge Runtime");
 }
@@ -28,5 +28,5 @@ const stubs = {
 };
 const runtime = new EdgeVM({ extend: (context) => Object.assign(context, stubs) });
 const result = await runtime.evaluate(`${outputFiles[0].text}; const { tryAll } = application; ${process.argv[2]}`);
-// Exit explicitly, because the client keeps this runtime alive while it resends an audit entry.
+// Exit explicitly, because the client's pending retries would keep the process alive.
 process.stdout.write(`${JSON.stringify(result)}\n`, () => process.exit());

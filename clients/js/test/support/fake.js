@@ -6,8 +6,8 @@ import http from "node:http";
 import { reservePorts } from "./ports.js";
 
 /**
- * Starts a fake node that passes each request to `handler(request, response, body)`, and records it as `{ method, path,
- * headers, body }`.
+ * Starts a fake node. The node records each request as `{ method, path, headers, body }`, and calls
+ * `handler(request, response, body)` to respond.
  */
 export async function startFakeNode(context, handler) {
   const requests = [];

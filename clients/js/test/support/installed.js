@@ -39,7 +39,7 @@ class InstalledCluster {
     return this.run("tokens", "create", randomUUID(), ...scopes.map((scope) => `--scope=${scope}`), ...options);
   }
 
-  /** Runs `tallykeep` as the operator, and returns its output. */
+  /** Runs the `tallykeep` command with the operator's API token, and returns the output. */
   run(...args) {
     return this.call("run", ...args);
   }
@@ -52,7 +52,7 @@ class InstalledCluster {
     return this.run(...command.split(" "));
   }
 
-  /** Sends a request to node 1 as the operator. */
+  /** Sends a request to node 1 with the operator's API token. */
   fetch(path, init) {
     const read = (file) => readFileSync(join(this.#directory, file), "utf8").trim();
     const headers = { ...init.headers, authorization: `Bearer ${read("operator.token")}` };

@@ -16,7 +16,7 @@ import { createServer } from "node:net";
 const HOST = "127.0.0.1";
 /** The range starts here because browsers and `fetch` block port 10080 and several lower ports. */
 const RANGE_START = 10_100;
-/** The range ends here because the Rust tests use the higher ports, with locks that this module cannot observe. */
+/** The range ends here because the Rust tests use the higher ports. */
 const RANGE_END = 12_000;
 const ATTEMPTS_MAX = 10_000;
 

@@ -1,4 +1,7 @@
-/** Runs a scenario of tests/data/scenarios.json. It imports nothing, because it also runs in workerd, Deno and Bun. */
+/**
+ * Runs a scenario from tests/data/scenarios.json. This module has no imports, so that it also works in workerd, Deno
+ * and Bun.
+ */
 
 /** The client methods that accept a Worker's execution context, `ctx`. */
 const DECISIONS = ["check", "checkAll", "reserve", "reserveAll"];

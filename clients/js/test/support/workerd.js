@@ -33,7 +33,8 @@ export async function startWorker(context, modules, { objects = false, onDisk = 
     // workerd has no package resolution, and finds modules only by name. So register `index.js` under the name
     // `tallykeep-client`. The other files keep their paths, so that relative imports still work.
     const source = await readFile(join(dist, file), "utf8");
-    // No bundler runs here to look up `#transport` in package.json, so resolve the import by hand.
+    // A bundler would normally resolve `#transport` through package.json. There is no bundler here, so rewrite the
+    // import.
     const resolved = source.replace('"#transport"', '"./fetch.js"');
     all.push([file === "index.js" ? "tallykeep-client" : file, resolved]);
   }
@@ -80,7 +81,10 @@ const mainWorker :Workerd.Worker = (
   return worker;
 }
 
-/** Starts workerd with a configuration file, and returns its URL and output. It is stopped in `context.after`. */
+/**
+ * Starts workerd with the configuration in `file`, and returns `{ url, output, end }`. The process is stopped in
+ * `context.after`.
+ */
 export async function serveWorker(context, file, environment = {}) {
   const [port] = await reservePorts(1);
   const child = start(workerd.default ?? workerd, ["serve", file, "--socket-addr", `http=127.0.0.1:${port}`], {

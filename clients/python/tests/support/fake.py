@@ -172,12 +172,12 @@ def grant(reply: Reply, request: ReceivedRequest) -> None:
 
 
 def list_items(node: FakeNode, kind: str) -> list[Any]:
-    """Returns all items that the node has received in batches of one kind, e.g. "settlements"."""
+    """Returns the items of every received batch of the given kind, e.g. "settlements"."""
     return [one for request in node.requests for one in json.loads(request.body).get(kind, ())]
 
 
 def announcing(*members: FakeNode) -> Callable[[Reply, ReceivedRequest], None]:
-    """Returns a handler that allows one check, and lists ``members`` as the cluster's nodes."""
+    """Returns a handler that allows a check, and advertises ``members`` as the cluster's nodes."""
     headers = {"Tallykeep-Members": ",".join(one.endpoint for one in members)}
     return lambda reply, _: reply.json(200, {"results": [{"status": 200, **ALLOWED}]}, headers)
 

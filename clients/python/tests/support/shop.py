@@ -34,16 +34,15 @@ def page(request: HttpRequest, action: str) -> JsonResponse:
     elif action == "fork":
         arbiter = os.getppid()
         if not (child := os.fork()):
-            # Fake the parent pid, because the child inherits gunicorn's worker loop, which exits if
-            # its parent has changed.
+            # The child inherits gunicorn's worker loop. That loop exits if the parent pid changes,
+            # so make `os.getppid` return the old value.
             with mock.patch("os.getppid", return_value=arbiter):
                 os._exit(count("child"))
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
     elif action == "outage":
         unreachable.log(TYPE, "undelivered")
-    # Django rejects database queries if it detects a running event loop, so this query verifies
-    # that the client's loop is not visible here. It uses a new connection, because Django's shared
-    # connection does not work with gunicorn's --preload.
+    # Django rejects queries inside a running event loop. This query proves that Django does not see
+    # the client's loop. (The default connection fails with --preload, so open a new one.)
     connections.create_connection("default").cursor().execute("select 1")
     return JsonResponse(used, safe=False)
 

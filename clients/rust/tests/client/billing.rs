@@ -1,5 +1,5 @@
-//! Tests billing through the client. During an outage, the client allows requests locally, and must send their usage to
-//! the cluster once it recovers.
+//! Tests billing through the client. During an outage, the client allows requests locally. When the cluster recovers,
+//! the client must report the usage of those requests.
 
 use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
@@ -82,8 +82,8 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
         cluster.builder().timeout(std::time::Duration::from_secs(1)).build().unwrap();
     short_timeout_client.reservation(&running.into_id()).commit(Cost::All(6)).await.unwrap_err();
     for client in [&local, &allow] {
-        // The first check after the kill may be sent on the dead connection. The client cannot tell whether the node
-        // counted that check, so it never bills it. Use a cost of 0, so that the expected totals do not depend on this.
+        // The first check after the kill may be sent on the dead connection. The client never bills such a check,
+        // because the node might already have counted it. A cost of 0 keeps the totals the same either way.
         client.check(Check::new("other", "api").cost(0)).await.unwrap();
         for (reserved, actual) in [
             (Cost::All(5), Cost::All(1)),
@@ -124,8 +124,7 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
         assert_eq!((error.status(), error.code()), (Some(400), Some("invalid_field")));
         client.reservation(&id).commit(None).await.unwrap();
 
-        // Dropping a reservation must bill the cost passed to `record`, even on a thread without a Tokio runtime. Here
-        // `y` is billed 2, and `x` is billed nothing, because no cost was recorded for its limit `a`.
+        // Dropping a reservation must bill the cost passed to `record`, even on a thread without a Tokio runtime.
         let checks =
             [("x", "a"), ("y", "b")].map(|(one, name)| Check::new(one, "api").cost([(name, 9)]));
         let reserved = client.reserve_all(&checks, LONG, OnExpiry::Release).await.unwrap();
@@ -189,8 +188,8 @@ async fn billing_token_can_change_the_plan_of_a_customer_and_read_the_change_in_
     let decision = client.check(Check::new(ACME, "api").cost(2)).await.unwrap();
     assert!(decision.allowed && decision.limits[0].soft && !decision.limits[0].would_deny);
     cluster.signal(1, "KILL").await;
-    // The first check after the kill may be sent on the dead connection. The client cannot tell whether the node
-    // counted that check, so it never bills it. Use a cost of 0, so that the expected totals do not depend on this.
+    // The first check after the kill may be sent on the dead connection. The client never bills such a check, because
+    // the node might already have counted it. A cost of 0 keeps the totals the same either way.
     client.check(Check::new(ACME, "api").cost(0)).await.unwrap();
     assert!(client.check(Check::new(ACME, "api").cost(5)).await.unwrap().allowed);
     cluster.call("start 1").await;

@@ -77,7 +77,7 @@ async fn assert_limits_are_enforced(cluster: &Cluster, client: &Client) {
     assert!(client.check(Check::new("i", "policy")).await.unwrap().allowed);
     assert!(!client.check(Check::new("i", "policy")).await.unwrap().allowed);
 
-    // If one limit denies a check, no limit counts the check, so the denial leaves both remaining counts unchanged.
+    // The `tokens` limit denies the second check. That check must leave the remaining counts of both limits unchanged.
     for allowed in [true, false] {
         let tokens = Limit { name: Some("tokens".to_owned()), ..FIVE };
         let (limits, cost) = ([FIVE, tokens], [("tokens", 3)]);
@@ -228,7 +228,7 @@ async fn assert_entries_round_trip(client: &Client) {
     let page = client.query(&query).await.unwrap();
     assert_eq!(page.entries[0].details.get(), raw.get());
 
-    // An entry with an invalid user id is still logged, and filtering by the original id finds it.
+    // The server sanitizes this invalid user id. A query for the original user id must still find the entry.
     let name = "mallory\n".repeat(100);
     client.log(&NewEntry::new("login", "failed").user_id(&name).ip("")).await.unwrap();
     let filter = Filter { user_id: Some(vec![name]), ..filter_by_type("login") };
@@ -402,7 +402,8 @@ impl Workload {
     }
 }
 
-/// Injects `fault` while six tasks send checks and two log entries. Asserts that no call fails or is counted twice.
+/// Injects `fault` while eight tasks use the client: six call `check`, and two call `log`. Asserts that no call fails
+/// or is counted twice.
 async fn run_workload_during(fault: impl AsyncFnOnce(&Cluster)) {
     let cluster = Cluster::start(3).await;
     let client = build_client(&cluster);
@@ -431,13 +432,13 @@ async fn run_workload_during(fault: impl AsyncFnOnce(&Cluster)) {
     for task in tasks {
         task.await.unwrap().unwrap();
     }
-    // A repeated remaining count would mean that a check was not counted. Audit entry ids must not repeat either.
+    // Each check lowers `remaining` by one, so a duplicate value reveals a lost check. Entry ids must be unique too.
     let remaining = load.remaining.lock().unwrap();
     let distinct: BTreeSet<_> = remaining.iter().collect();
     assert_eq!(distinct.len(), remaining.len());
     let ids = load.ids.lock().unwrap();
     assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
-    // The final count must equal the number of checks, which shows that no retried check was counted twice.
+    // In total, `remaining` must have dropped by the number of checks. A larger drop reveals a check counted twice.
     assert_eq!(remaining.iter().min(), Some(&(MANY.requests - remaining.len() as u64)));
 }
 
@@ -459,8 +460,7 @@ async fn no_call_fails_while_the_leader_freezes() {
     .await;
 }
 
-/// Only a few 200 KB entries fit into one request. The client must therefore start new batches often, while several
-/// threads are adding entries concurrently.
+/// Tests for races between adding an entry and starting a new batch. The entries are large, so batches fill up often.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_large_entries_are_all_logged() {
     let cluster = Cluster::start(1).await;

@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// A response to a batch of one check.
+/// The response body for a batch that contains a single allowed check.
 pub(crate) const ALLOWED: &str = r#"{"results":[{"status":200,"limit":100,"allowed":true,"remaining":95,"resetTime":1634567890000}]}"#;
 
 /// A request to a node. Header names are in lower case.
@@ -73,14 +73,14 @@ pub(crate) fn problem(status: u16, code: &str, headers: &str) -> Reply {
     Reply::Complete(status, headers.to_owned(), body)
 }
 
-/// A node that responds as the test specifies, and records its requests.
+/// An HTTP server that sends scripted replies, and records the requests that it receives.
 pub(crate) struct FakeNode {
     pub(crate) endpoint: String,
     state: Arc<State>,
     task: JoinHandle<()>,
 }
 
-/// Chooses a reply, given the number of earlier requests and the current request.
+/// Chooses a reply. The arguments are the request's index (starting at 0) and the request itself.
 type Responder = dyn Fn(usize, &ReceivedRequest) -> Reply + Send + Sync;
 
 struct State {
@@ -91,7 +91,7 @@ struct State {
 }
 
 impl FakeNode {
-    /// Starts a fake node. `respond` is called with the number of earlier requests, and the request.
+    /// Starts a fake node that calls `respond(request_index, request)` to choose each reply.
     pub(crate) async fn start(
         respond: impl Fn(usize, &ReceivedRequest) -> Reply + Send + Sync + 'static,
     ) -> Self {

@@ -160,8 +160,8 @@ async fn client_decides_a_reservation_locally_if_a_retry_finds_that_it_has_expir
         .decision;
     assert!(decision.allowed && !decision.counted);
     assert!(client.check(Check::new("b", None).limits(TWO)).await.unwrap().counted);
-    // With an explicit idempotency key, an earlier call may already have used the reservation, so the client returns
-    // the error instead of using the fallback.
+    // The client must return the error instead of reserving locally if the caller has set an idempotency key, or has
+    // chosen `Fallback::Fail`.
     let keyed = client.with_idempotency_key("k").unwrap();
     for client in [keyed, builder.fallback(Fallback::Fail).build().unwrap()] {
         let reserved = client.reserve(Check::new("a", None).limits(TWO), LONG, OnExpiry::Release);
@@ -242,8 +242,8 @@ async fn client_enforces_the_cached_limits_of_each_customer_during_an_outage() {
     change_and_check("mallory", json!({"plan": "pro", "block": {}})).await;
     change_and_check("former", json!({"plan": "pro"})).await;
     change_and_check("former", json!({"remove": ["plan"]})).await;
-    // Raise the pro plan's limit to 6. The client learns this from the response for `vip`, and must also apply it to
-    // `early`, who is on the same plan.
+    // Raise the pro plan's limit to 6. The client sees the new limit only in the response for the customer `vip`. It
+    // must also apply that limit to the customer `early`, who is on the same plan.
     cluster.admin("policies/login/plans/pro", plan(json!({"requests": 6}))).await;
     change_and_check("vip", json!({"plan": "pro", "overrides": {"1h": {"requests": 7}}})).await;
     let reserved = client.reserve(Check::new("a", "model"), LONG, OnExpiry::Release).await;
@@ -286,8 +286,7 @@ async fn denial_during_an_outage_has_a_retry_delay_only_if_a_retry_could_succeed
         (builder.clone().fallback(Fallback::Deny), own.clone(), true),
         (builder.clone().fallback_limit(metered(2)), by_policy.clone().cost(3), true),
         (builder.clone().fallback_limit(metered(0)), by_policy.clone(), true),
-        // The cost exceeds the fallback limit, but the client does not know this type's real limit, which may be
-        // higher. So a retry may succeed after the outage.
+        // The fallback limit denies this check. Expect a retry delay, because the cluster's real limit may be higher.
         (builder.clone().fallback_limit(TWO), by_policy.clone().cost(3), true),
         (builder.clone(), own.clone().cost(3), false),
         (builder.clone(), own.clone().cost(u64::MAX), false),
@@ -441,7 +440,7 @@ async fn checks_are_decided_locally_without_waiting_when_the_send_queue_is_full(
     assert_eq!((decision.allowed, decision.counted), (true, false));
 }
 
-/// Sends 5,001 checks with a limit of 100 to three fake nodes, and returns how many are allowed.
+/// Sends a total of 5,001 checks to three fake nodes that share a limit of 100. Returns how many checks are allowed.
 ///
 /// `delay(node, batch_size)` returns how long the node takes to respond, or `None` to make it respond with a 503. Early
 /// in the run, the client's runtime is blocked for `stall`, to simulate a paused process.

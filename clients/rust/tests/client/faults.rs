@@ -171,8 +171,8 @@ async fn refused_connection_fails_a_call_at_once_unless_it_settles_a_reservation
         client.reservation("r").release().map(elapsed),
         waiting.reset("a", None, None).map(elapsed),
     );
-    // Taking over 200 ms shows that these calls retried. They need not take the full 1 s timeout, because a call gives
-    // up as soon as its next backoff would end after the deadline.
+    // Each call must keep retrying for more than 200 ms. It may give up before its 1 s timeout, if too little time
+    // remains for another retry.
     assert!(
         <[_; 3]>::from(elapsed).iter().all(|elapsed| elapsed.unwrap() > Duration::from_millis(200))
     );
@@ -275,8 +275,8 @@ fn client_can_be_used_from_several_runtimes() {
     let check = async || {
         assert_eq!(client.check(Check::new("7", None).limits(LIMIT)).await.unwrap().remaining, 7)
     };
-    // Leave an unsent batch and an open connection on a runtime that is no longer polled. Neither can make progress, so
-    // calls on the other runtimes would hang if they used that batch or connection.
+    // Leave an unsent batch and an open connection on an idle runtime. Calls on other runtimes must not wait for either
+    // of them.
     let idle = runtime();
     idle.block_on(check());
     assert!(

@@ -1,4 +1,4 @@
-//! Runs a cluster with TLS and API tokens. The repository's `tests/support/installed.sh` installs it with
+//! Runs a test cluster with TLS and API tokens. `tests/support/installed.sh` in the repository sets up the nodes with
 //! `tallykeep init` and `tallykeep join`, as an operator would.
 
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Installs `count` machines, and waits until their nodes are ready.
+    /// Starts a cluster of `count` nodes, and waits until they are ready.
     pub(crate) async fn start(count: usize) -> Self {
         let program = find_server_program();
         let directory = TempDir::with_prefix("tallykeep-rust-").unwrap();

@@ -42,7 +42,7 @@ fn readme_code_samples_match_the_example_files() {
     }
     // `flood` is the only example that the README does not show.
     assert_eq!(std::fs::read_dir(directory).unwrap().count(), EXAMPLES.len() + 1);
-    // Only code blocks tagged exactly `rust` are tested. Check all tags, so that a sample with another tag is noticed.
+    // `samples` finds only blocks tagged `rust`. Fail on an unexpected tag such as `rs`, which would hide a sample.
     let fences: Vec<_> =
         README.lines().filter(|line| line.starts_with("```") && line.len() > 3).collect();
     assert_eq!(

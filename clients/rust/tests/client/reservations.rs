@@ -170,8 +170,8 @@ async fn reservation_is_released_if_the_caller_cancels_before_receiving_it() {
     {
         let mut call = pin!(reserve(&client, "unread", 1));
         assert!((&mut call).now_or_never().is_none());
-        // The reservations "unread" and "kept" are sent in one batch. Once this call returns, "unread" has therefore
-        // been granted too, but its future is dropped without reading the result.
+        // This call shares a batch with `call`, so the node grants both reservations. `call` is then dropped without
+        // being polled again, so the client must release the reservation "unread".
         reserve(&client, "kept", 1).await.into_id();
     }
     assert_eq!(read_settlements(&node, &client).await, [release("in flight"), release("unread")]);

@@ -88,8 +88,8 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Runs a scenario step on the stored reservation `name`. Committing or releasing consumes the `Reservation` value,
-    /// so it is replaced with a new handle for the same id, which later steps can use.
+    /// Runs a scenario step on the stored reservation `name`. `commit` and `release` consume the `Reservation`, so this
+    /// method stores a new handle with the same id for later steps.
     async fn settle(&mut self, name: &str, step: &Value) -> Result<()> {
         let (held, cost) =
             (self.reservations.get_mut(name).unwrap(), parse_cost(&step["args"]["cost"]));
@@ -202,8 +202,8 @@ async fn rate_limit_billing_and_audit_calls_return_the_results_listed_in_scenari
     }
     let client = cluster.builder().timeout(LONG).build().unwrap();
     let mut scenarios: Vec<_> = file["scenarios"].as_object().unwrap().iter().collect();
-    // Move the scenario that kills the leader to the end, because that node is not restarted. The order in the file
-    // does not help, because the JSON parser does not preserve it.
+    // The scenario that kills the leader must run last, because the killed node is not restarted. Sort here, because
+    // the JSON parser does not preserve the file's order.
     scenarios.sort_by_key(|(_, steps)| list(steps).iter().any(|step| step["call"] == "loseLeader"));
     for (name, steps) in scenarios {
         let mut caller = Caller::new(&client, name);

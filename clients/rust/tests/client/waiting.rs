@@ -10,7 +10,7 @@ use crate::fake::{FakeNode, Reply, allow};
 
 const LONG: Duration = Duration::from_secs(600);
 
-/// Starts a node that denies the first three calls with a retry delay of `wait_ms`, and returns it with a client.
+/// Returns a fake node and a client for it. The node denies the first three calls with a retry delay of `wait_ms`.
 async fn start_denying(wait_ms: Option<u64>) -> (FakeNode, Client) {
     let denial = json!({"results": [{
         "status": 429, "allowed": false, "remaining": 0, "resetTime": 1,

@@ -104,7 +104,8 @@ fn flood_of_identifiers_uses_bounded_memory_and_evicts_no_active_counter() {
         };
         (0..count).filter(is_allowed).count()
     };
-    // With a limit of 1, the number of allowed checks equals the number of counters that were created.
+    // `flood` returns how many checks were allowed. Each counter allows one check, so this is also the number of new
+    // counters.
     assert_eq!(flood(&long, "victim", 1, 0), 1);
     assert_eq!(flood(&short, "own", 99_999, 0), 99_999);
     assert_eq!(flood(&long, "late", 1, 0), 1);
@@ -113,8 +114,8 @@ fn flood_of_identifiers_uses_bounded_memory_and_evicts_no_active_counter() {
     assert!((83_616..85_000).contains(&of_other_limits.sum::<usize>()));
     assert_eq!(flood(&long, "victim", 1, 0), 0);
 
-    // The short windows have expired, which makes room for new counters. `late` was counted in a shared overflow
-    // counter while the table was full, so it stays denied until its window ends.
+    // After 1 s, the short windows have expired, which makes room for new counters. The identifier `late` has a 9 s
+    // window, and must stay denied until that window ends.
     assert_eq!(flood(&short, "new", 50_000, 1_000), 50_000);
     assert_eq!(flood(&long, "late", 1, 1_000), 0);
     assert_eq!(flood(&long, "late", 1, 9_000), 1);

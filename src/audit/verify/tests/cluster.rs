@@ -23,9 +23,10 @@ pub struct Cluster {
     pub now_ms: u64,
     /// The ids of the nodes that sign.
     pub nodes: Vec<u8>,
-    /// All logs, by shard number. Shard 0 is the ledger.
+    /// All logs, indexed by shard number. Shard 0 is the ledger, which records the sizes and root
+    /// hashes of the other logs.
     pub logs: Vec<Log>,
-    /// The last checkpoint that the honest witness has cosigned, by origin.
+    /// Maps each log's origin (its unique name) to the last checkpoint that the witness cosigned.
     witnessed: Rc<RefCell<BTreeMap<String, SignedCheckpoint>>>,
 }
 
@@ -34,8 +35,7 @@ pub struct Log {
     title: String,
     pub entries: Vec<Entry>,
     expired: u64,
-    /// The log size that the ledger last recorded, and the index of the ledger event that recorded
-    /// it.
+    /// The size that the ledger last recorded for this log, and the index of that ledger event.
     recorded: (u64, u64),
 }
 
@@ -77,8 +77,7 @@ impl Cluster {
         Self { witnessed: Rc::default(), ..self }
     }
 
-    /// Returns the signing key of the node with the id `number`. The number 0 selects the
-    /// cluster-wide key that signs all logs.
+    /// Returns the signing key of node `number`, or the cluster's log signing key if `number` is 0.
     fn key(&self, number: u8) -> SecretKey {
         SecretKey::new(&[self.seed + number; 32])
     }
@@ -222,7 +221,8 @@ impl Cluster {
             tallykeep_tlog::redacted_text(&leaf.id, leaf.at_ms, event, &leaf.payload).into();
     }
 
-    /// Returns the signed checkpoint of a log, with the witness's cosignature if it has one.
+    /// Returns a log's signed checkpoint at `size`. Includes the witness's latest cosignature if it
+    /// is for the same checkpoint.
     fn signed(&self, shard: usize, size: u64) -> SignedCheckpoint {
         let root = self.logs[shard].tree().root_at(size).unwrap();
         let checkpoint = Checkpoint { origin: self.origin(shard), size, root };
@@ -239,8 +239,8 @@ impl Cluster {
         })
     }
 
-    /// Asks the witness to cosign a log. Like a public witness, it accepts any log that it has not
-    /// seen before or that has only grown.
+    /// Asks the witness to cosign a log, and returns whether the witness agreed. The witness
+    /// refuses if entries that it cosigned earlier have been changed or removed.
     pub fn witness(&self, shard: usize) -> bool {
         let tree = self.logs[shard].tree();
         let origin = self.origin(shard);

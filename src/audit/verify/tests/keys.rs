@@ -17,7 +17,8 @@ fn new_cluster(needs_witness: bool) -> (Cluster, String) {
     (cluster, policy)
 }
 
-/// Replaces the nodes one at a time. The two remaining nodes endorse each change of keys.
+/// Replaces nodes 1 to 3 with nodes 4 to 6, one at a time. At each step, the two unchanged nodes
+/// endorse the new set of signing keys.
 fn replace_all_nodes(cluster: &mut Cluster) {
     for new in 4..=6 {
         cluster.announce(&[new - 2, new - 1, new]);
@@ -106,9 +107,8 @@ fn verifier_warns_that_a_recovery_key_endorsement_does_not_prove_earlier_history
     let day = forged.open("day", "a");
     forged.log(day, &["forged"]);
     assert_proven(verify_log(&policy, &forged), note);
-    // The warning must also appear for the forged ledger when a newer, restored ledger is verified
-    // with it, so it is expected twice. Verifying the forged ledger together with the original
-    // ledger must fail.
+    // The verifier cannot tell the forgery from a real restore, so it warns about both. Given the
+    // original ledger as well, it must reject the forgery.
     let files = [forged.bundle(1, 0), forged.bundle(0, 0), restore(&real, 20).bundle(0, 0)];
     let (Ok(report) | Err(report)) = verdict(&policy, &files, false, Period::default());
     assert_eq!(report.matches(note).count(), 2, "{report}");

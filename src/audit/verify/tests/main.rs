@@ -17,8 +17,8 @@ use cluster::{Cluster, DAY_MS};
 
 type Verdict = Result<String, String>;
 
-/// Writes `files` to a temporary directory and runs the verifier. With `is_archive`, the verifier
-/// is given the directory, laid out as an archive. Otherwise it is given the path of each file.
+/// Writes `files` to a temporary directory and verifies them. `is_archive` selects whether they are
+/// verified as one archive directory or as separate files.
 fn verdict(policy: &str, files: &[impl AsRef<[u8]>], is_archive: bool, period: Period) -> Verdict {
     let dir = tempfile::tempdir().unwrap();
     let mut paths = Vec::new();
@@ -72,9 +72,8 @@ fn assert_rejected(verdict: Verdict, reason: &str) {
     assert!(verdict.as_ref().is_err_and(|text| text.contains(reason)), "{verdict:?}");
 }
 
-/// Returns two clusters. In the first, audit log 1 has a second entry, "theft", which the operator
-/// wants to hide, and the witness has cosigned the ledger. The second cluster is a clone taken
-/// before that entry was written.
+/// Returns two copies of a cluster: one after it logged the entry "theft", and one before. The
+/// witness has cosigned the state that includes the entry.
 fn cluster_with_theft() -> (Cluster, Cluster) {
     let mut cluster = Cluster::new(10);
     let day = cluster.open("day", "a");
@@ -195,7 +194,7 @@ fn verifying_a_receipt_needs_the_full_log_if_its_checkpoint_is_not_in_the_ledger
 
 #[test]
 fn witness_timestamps_expose_backdating_and_early_expiry() {
-    // The operator writes nothing to the ledger for five days, and then adds an entry with the old date.
+    // The operator leaves the ledger idle for five days, and then backdates an entry by five days.
     let (mut cluster, _) = cluster_with_theft();
     let old_ms = cluster.now_ms;
     cluster.now_ms += 5 * DAY_MS;
@@ -221,7 +220,7 @@ fn witness_timestamps_expose_backdating_and_early_expiry() {
     cluster.now_ms += 99 * DAY_MS;
     assert_rejected(verify_witnessed(&cluster, &[]), "before it had reached the retention");
 
-    // The operator may shorten the retention, but the verifier reports it.
+    // Shortening the retention period is allowed, but the verifier reports the change.
     let (mut cluster, _) = cluster_with_theft();
     cluster.event(&Event::Retention {
         retention_ms: 1000,
@@ -236,8 +235,8 @@ fn setting_the_clock_back_does_not_allow_backdating_or_early_expiry() {
     let (mut cluster, _) = cluster_with_theft();
     let kept = cluster.bundle(0, 0);
     let now_ms = cluster.now_ms;
-    // `kept` is the auditor's saved copy of the ledger. Append a correctly dated event first, so
-    // that the verifier must look beyond the first new event to find the backdating.
+    // Append a correctly dated event before the backdated one, to test that the verifier checks
+    // every new event.
     cluster.head(1, Event::Head);
     cluster.set_clock(now_ms - 31 * DAY_MS);
     cluster.log(1, &["old"]);
@@ -378,9 +377,8 @@ fn a_falsely_dated_ledger_event_does_not_justify_early_expiry_of_entries() {
         assert_proven(expire_at_once(new(), log, import, &[]), expected);
     }
 
-    // The log has been idle for 40 days, so an entry dated 31 days ago looks plausible. But the
-    // witness has just cosigned a ledger without that entry, which proves that the entry was
-    // backdated.
+    // The witness cosigns the ledger while the audit log is still empty. The operator then adds an
+    // entry dated 31 days earlier. The cosignature's timestamp proves that this date is false.
     cluster.now_ms += 40 * DAY_MS;
     cluster.witness(0);
     let kept = [cluster.bundle(0, 0)];

@@ -32,7 +32,8 @@ fn byte_mutations(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         let before = &text[..at];
         let byte = text[at];
         let after = &text[at + 1..];
-        // Applying every mutation to every byte would take minutes, so letters and digits (mostly Base64) get only one.
+        // Punctuation and white space get every mutation. To keep the test fast, each letter or
+        // digit gets only one.
         let all: [&[u8]; 7] = [
             &[byte ^ 1],
             &[byte ^ 0x20],
@@ -109,9 +110,7 @@ fn json_mutations(line: &str) -> Vec<String> {
     edited
 }
 
-/// Serializes a receipt without its signatures, for comparison with another receipt. A verifier
-/// ignores signatures by unknown keys, so a mutated signature need not change the receipt's
-/// meaning.
+/// Serializes a receipt without its signatures, so that tests can compare only the signed contents.
 fn unsigned(mut proof: Proof) -> Vec<u8> {
     let mut extra = ReceiptPayload::parse(&proof.extra).unwrap();
     assert_eq!(extra.to_bytes(), proof.extra);
@@ -121,9 +120,8 @@ fn unsigned(mut proof: Proof) -> Vec<u8> {
     proof.to_text().into()
 }
 
-/// Returns the contents of a receipt or bundle without signatures. For a bundle, these are the
-/// header, the entries in order, and the sorted ledger events. Panics if re-encoding the receipt or
-/// header does not reproduce its bytes.
+/// Returns the contents of a receipt or bundle without signatures, in a form that tests can
+/// compare. Panics if the receipt or the bundle's header is not canonically encoded.
 fn unsigned_contents(file: &[u8]) -> Vec<Vec<u8>> {
     let text = std::str::from_utf8(file).unwrap();
     if let Some(proof) = Proof::parse(text) {
@@ -220,8 +218,8 @@ fn a_mutated_receipt_is_rejected_or_equivalent_to_the_original() {
     }
 }
 
-/// If the parser accepts a trust policy, it must find exactly the keys and rules that a person
-/// reading the file would see.
+/// The parser must either reject a mutated trust policy, or find exactly the keys and rules that a
+/// person would see in the file.
 #[test]
 fn a_mutated_trust_policy_cannot_contain_hidden_keys_or_rules() {
     let policy = cluster(10).policy(true);

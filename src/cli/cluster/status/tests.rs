@@ -73,7 +73,8 @@ fn refused() -> Failure {
     Failure::NoResponse("refused".into())
 }
 
-/// Makes node `id` unreachable for its peers, and makes its probe fail with `failure`.
+/// Simulates a stopped node: the status request to node `id` fails with `failure`, and the other
+/// nodes report it as unreachable.
 fn stop(probes: &mut [Probe], id: usize, failure: Failure) {
     fail(&mut probes[id - 1], failure);
     for cluster in probes.iter_mut().filter_map(|probe| probe.cluster.as_mut().ok()) {
@@ -81,8 +82,8 @@ fn stop(probes: &mut [Probe], id: usize, failure: Failure) {
     }
 }
 
-/// Asserts that `status` exits with `code`, and that the lines printed below its table of nodes
-/// start with `prefixes`.
+/// Asserts that `status` exits with `code`. Below the table of nodes, it must print one line for
+/// each of `prefixes`, starting with that prefix.
 #[track_caller]
 fn assert_report(probes: &[Probe], code: u8, prefixes: &[&str]) {
     let report = diagnose(probes, CONTEXT);

@@ -98,7 +98,8 @@ mod tests {
         String::from_utf8(parse_log_body(body).unwrap().members.to_vec()).unwrap()
     }
 
-    /// Returns the stored form of an entry's fields other than `type`, `action` and `details`.
+    /// Builds an entry with the extra JSON fields in `rest`, and returns those fields as they would
+    /// be stored.
     fn stored_form(rest: impl AsRef<[u8]>) -> String {
         let body = [br#"{"type":"t","action":"a","details":{},"#, rest.as_ref(), b"}"].concat();
         let members = members(&body);
@@ -171,8 +172,7 @@ mod tests {
         );
     }
 
-    /// The cases follow the rules in docs/reference/api.md for values that cannot be stored as they
-    /// were sent.
+    /// docs/reference/api.md specifies how each kind of invalid value is sanitized.
     #[test]
     fn invalid_entry_values_are_sanitized_and_listed_in_the_altered_field() {
         let deep = |depth: usize| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
@@ -291,7 +291,8 @@ mod tests {
         assert_eq!(entry["altered"][0]["path"], "/details/a");
         assert_eq!(entry["altered"][0]["bytes"], DETAILS_BYTES_MAX + 1 - 16);
 
-        // The details have so many small fields that truncating the largest is not enough.
+        // These details are oversized because of many small fields, not one large field. They are
+        // stored as a single truncated string in `details.value`.
         let many: Vec<_> = (0..60_000).map(|number| format!(r#""{number}":0"#)).collect();
         let body = format!(r#"{{"type":"t","action":"a","details":{{{}}}}}"#, many.join(","));
         let entry = stored_entry(&body);
@@ -394,8 +395,8 @@ mod tests {
             {
                 prop_assert_eq!(stored_form.as_deref(), term.as_deref());
                 let Some(stored_form) = stored_form else { continue };
-                // Query filters accept only strings and numbers, so search for any other value by
-                // its stored text.
+                // Query by the original value if it is a string or a number. Filters accept no
+                // other JSON types, so for those, query by the string that was stored.
                 let stored = serde_json::to_vec(&stored_form).unwrap();
                 let value = if matches!(value[0], b'"' | b'-' | b'0'..=b'9') { value } else { &stored };
                 let query = [b"{\"", name.as_bytes(), b"\":", value, b"}"].concat();
@@ -408,8 +409,7 @@ mod tests {
             prop_assert_eq!(&super::super::parse_import(&exported).unwrap().body[..], &exported);
         }
 
-        /// If an entry's `altered` field lists nothing, the stored entry may differ from the input
-        /// only in white space.
+        /// Removing white space does not count as a change.
         #[test]
         fn an_entry_gets_an_altered_field_exactly_when_sanitizing_changed_it([spaced, tight] in json()) {
             let sent = [&br#"{"type":"t","action":"a","more":"#[..], &spaced, b"}"].concat();

@@ -24,8 +24,7 @@ const END_HEADERS: u8 = 4;
 /// The flag of `PING` that marks an acknowledgement.
 const ACK: u8 = 1;
 
-/// The HPACK encoding of `:status 200`, which is an index into the static table (RFC 7541, appendix
-/// A).
+/// HPACK encodes `:status 200` as this single byte (RFC 7541, appendix A).
 const OK: u8 = 0x88;
 
 struct Frame {
@@ -94,8 +93,7 @@ fn get_now(stream: u32, extra_bytes: usize) -> Vec<u8> {
 async fn an_unread_body_does_not_cause_a_stream_reset() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
-    // The handler must run without reading the request body. The test server has no POST routes, so
-    // send the body with a GET to `/slow`.
+    // Start a request to `/slow`, whose handler responds without reading the request body.
     let request = frame(HEADERS, END_HEADERS, 1, &get("/slow"));
     client.write_all(&[PREFACE, &request].concat()).await.unwrap();
     running.requested.notified().await;
@@ -128,8 +126,8 @@ async fn oversized_http2_headers_are_rejected_without_closing_the_connection() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(PREFACE).await.unwrap();
-    // HTTP/2 adds 32 bytes of overhead to the size of each header, so `max_bytes` of 100-byte
-    // headers exceed the limit, while half as many do not.
+    // HTTP/2 counts an extra 32 bytes for each header. Headers that total `max_bytes` therefore
+    // exceed the limit, while headers that total `max_bytes / 2` fit.
     let max_bytes = CLIENT_HEAD_BYTES_MAX as usize;
     // The second request is oversized and gets a 431. The third request shows that the connection
     // is still usable.

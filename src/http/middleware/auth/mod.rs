@@ -676,7 +676,7 @@ mod tests {
             assert_eq!(post(&named, path), Some("name_not_allowed"), "{path}");
         }
         assert_eq!(post(&named, "/admin/tokens"), Some("binding_not_allowed"));
-        // This path has invalid percent-encoding. Authorization leaves it to the route to reject.
+        // `%zz` is invalid percent-encoding, but rejecting it is not the guard's job.
         assert_eq!(post(&named, "/do/RATE_LIMITER/name/%zz/check"), None);
     }
 }

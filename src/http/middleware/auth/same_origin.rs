@@ -265,10 +265,10 @@ mod tests {
             (&[("origin", "http://127.0.0.1:3000")], false),
             (&[("origin", "http://127.0.0.1")], false),
             (&[("origin", "http://10.0.0.1:7001")], false),
-            // `Origin` has a node's host name but another port, so the page comes from a different
-            // program on that machine.
+            // A different port makes this a different origin, even though the host name belongs to
+            // a node.
             (&[("origin", "http://one.example:3000")], false),
-            // The request comes from an image tag, or from another program's page on this machine.
+            // Browsers omit `Origin` from some cross-origin requests, such as those for images.
             (&[("sec-fetch-site", "cross-site")], false),
             (&[("sec-fetch-site", "same-site")], false),
         ];

@@ -175,9 +175,7 @@ impl ReservedLevels {
 mod tests {
     use super::*;
 
-    /// Refunds are capped by past minimums of the count. Beyond `LOWS_MAX` minimums, the closest
-    /// are merged, which makes refunds approximate. The model-based limiter test opens too few
-    /// reservations to cause a merge, so this test opens 1,000.
+    /// Opens far more than `LOWS_MAX` reservations, so that `OpenReservations` has to approximate the refunds.
     #[test]
     fn refunds_may_be_delayed_but_are_never_too_large_when_many_reservations_are_open() {
         const MANY: u64 = 1000;

@@ -17,7 +17,7 @@ use crate::audit::{EntryRecord, ledger};
 use crate::cluster::token::{JoinScope, TokenClaim};
 use crate::*;
 
-/// A script command that is sent to the state machine. An `author` is the name of the token that sent it.
+/// A script command for the state machine. The `author` arguments name the access token of the caller.
 #[derive(goldenscript::Command)]
 #[rustfmt::skip] // Keeps each attribute on the line of its field.
 pub(super) enum MachineCommand {
@@ -44,7 +44,7 @@ pub(super) enum MachineCommand {
         #[arg(key)] archive: Option<String>,
         #[arg(key)] revision: Option<u64>,
     },
-    /// Submits the settings in a node's configuration file to the cluster. Each policy has the form `TYPE:LIMIT`.
+    /// Submits settings as if `node` had read them from its configuration file. Each policy has the form `TYPE:LIMIT`.
     Seed {
         #[arg(optional)] policies: Vec<String>,
         #[arg(key)] node: u64,
@@ -65,7 +65,8 @@ pub(super) enum MachineCommand {
         #[arg(key)] exempt: Option<String>,
     },
 
-    /// Creates a token whose secret is its name. `scopes` is a bit set, and 128 creates a join token.
+    /// Creates a token, and uses `name` as its secret too. `scopes` is a bit set. With `scopes=128`, the token lets a
+    /// node join the cluster.
     Token {
         name: String,
         #[arg(key)] id: u64,
@@ -87,8 +88,8 @@ pub(super) enum MachineCommand {
     /// Revokes a token.
     Revoke(u64),
 
-    /// Sends rate limit checks as a gateway such as Envoy would, for the identifier `u`. Each check has the form
-    /// `TYPE[:COST]`.
+    /// Simulates a request from a gateway such as Envoy. Each check has the form `TYPE[:COST]`, and uses the identifier
+    /// `u`.
     Hit { checks: Vec<String>, #[arg(key)] mode: Option<String> },
     /// Commits a reservation. The reservations of a script are numbered from 1.
     Commit {
@@ -101,7 +102,8 @@ pub(super) enum MachineCommand {
     Release(usize),
     /// Extends a reservation.
     Extend { reservation: usize, #[arg(key = "for")] ttl_ms: u64 },
-    /// Grants credits to the identifier `u`. Without `amount`, it revokes all but `keep` credits of the grant.
+    /// Grants `amount` credits to the identifier `u`. If `amount` is omitted, reduces the existing grant to `keep`
+    /// credits instead.
     Grant {
         id: String,
         #[arg(key)] amount: Option<u64>,
@@ -110,11 +112,11 @@ pub(super) enum MachineCommand {
         #[arg(key)] limit: Option<String>,
         #[arg(key)] author: Option<String>,
     },
-    /// Replaces the policies whose types begin with `NAME/`. Each has the form `TYPE[:LIMIT]`.
+    /// Replaces all policies whose types begin with `NAME/`. Each new policy has the form `TYPE[:LIMIT]`.
     Domain {
         name: String,
         #[arg(optional)] policies: Vec<String>,
-        /// The number of additional policies, which have numbered types and no limits.
+        /// Generates this many extra policies, with numbered types and no limits.
         #[arg(key, optional)] repeat: u64,
         #[arg(key, optional)] confirm: bool,
     },
@@ -128,7 +130,8 @@ pub(super) enum MachineCommand {
         /// The time at which the overrides expire and the identifier is unblocked.
         #[arg(key)] until: Option<u64>,
         #[arg(key)] plan: Option<Name>,
-        /// The next plan, or `none`. It takes effect at `from`, or else at the end of the billing period.
+        /// The plan to switch to later, or `none`. The switch happens at the time `from`, which defaults to the end of
+        /// the billing period.
         #[arg(key)] pending: Option<String>,
         #[arg(key)] from: Option<TimeMs>,
         #[arg(key)] anchor: Option<u64>,
@@ -136,7 +139,7 @@ pub(super) enum MachineCommand {
         #[arg(key, optional)] confirm: bool,
         /// The field of the customer terms to remove, such as `pendingPlan`.
         #[arg(key)] remove: Option<String>,
-        /// A limit whose override is removed.
+        /// Removes the override of the limit with this name.
         #[arg(key)] restore: Option<Name>,
         #[arg(key)] author: Option<String>,
     },
@@ -167,7 +170,8 @@ pub(super) enum MachineCommand {
         #[arg(key)] size: u64,
         #[arg(key)] generation: Option<u64>,
     },
-    /// Deletes an audit log's entries before the index `until` from the cluster, if they are archived and have expired.
+    /// Deletes the entries of an audit log that have expired and are already in the archive. Only entries with an index
+    /// below `until` are deleted.
     Expire {
         log: String,
         #[arg(key)] shard: u64,
@@ -175,9 +179,9 @@ pub(super) enum MachineCommand {
         #[arg(key)] until: u64,
         #[arg(key)] generation: Option<u64>,
     },
-    /// Advances the cursor that tracks which redactions have been applied to the archive.
+    /// Records that the redactions up to position `until` have been applied to the archive.
     Erased { until: u64, #[arg(key, optional)] rewinds: u64 },
-    /// Rewinds the archive's redaction cursor, so that later redactions are applied to the archive again.
+    /// Marks the redactions after this position as not yet applied to the archive. This undoes the `erased` command.
     Rewind(u64),
 
     /// Any other command is a [`super::requests::Request`].
@@ -201,7 +205,7 @@ impl MachineCommand {
 }
 
 impl Runner {
-    /// Converts a script command into state machine commands, which are sent together as one group.
+    /// Converts one script command into a group of state machine commands.
     pub(super) fn build_commands(&mut self, command: MachineCommand) -> Result<Vec<Command>> {
         let namespace = self.namespace.id();
         let command = match command {
@@ -440,7 +444,7 @@ impl Runner {
         Ok(vec![command])
     }
 
-    /// Returns the id of the named namespace, or else of the script's default namespace.
+    /// Returns the id of the namespace `name`. `None` selects the script's default namespace.
     pub(super) fn namespace_id(&self, name: Option<String>) -> NamespaceId {
         name.map_or(self.namespace.id(), |name| Namespace::new(&name).id())
     }
@@ -456,7 +460,7 @@ impl Runner {
         Ok(SetPolicy { namespace, type_: type_.into(), limits, revision: None, confirm: false })
     }
 
-    /// Parses `TYPE[:COST]` into a check of the object that is named after the type.
+    /// Parses `TYPE[:COST]` into a check. `TYPE` names both the policy and the limiter object.
     fn parse_gateway_check(&mut self, text: &str) -> Result<Check> {
         let (type_, cost) = text.split_once(':').unwrap_or((text, "1"));
         let object = self.object(type_);

@@ -106,7 +106,7 @@ pub(super) fn format_outcome(outcome: &Outcome) -> String {
             format!("{requests} given back{}", unmatched.chain(metered).collect::<String>())
         }
         Outcome::Logged { id } => {
-            // The id contains the entry's time, and its number among the entries of that millisecond.
+            // The id contains a timestamp, and a counter for entries logged in the same millisecond.
             let bits = u128::from_be_bytes(*id);
             let number = (bits >> 64 & 0xfff) << 14 | bits >> 48 & 0x3fff;
             format!("logged {}/{number}", bits >> 80)
@@ -242,7 +242,7 @@ fn format_retry(preposition: &str, retry_ms: u64) -> String {
     }
 }
 
-/// Formats a named count, or returns an empty string if the count is 0.
+/// Returns ` name=count`, or an empty string if the count is 0.
 pub(super) fn format_count(name: &str, count: impl Into<u128>) -> String {
     match count.into() {
         0 => String::new(),

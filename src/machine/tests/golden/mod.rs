@@ -40,9 +40,8 @@ use crate::*;
 // The macro resolves the path from the root of the workspace.
 test_each_path! { in "src/machine/tests/scripts" as scripts => |path| drop(run_script(path)) }
 
-/// Cargo does not recompile the tests when a golden script is added, so without this test the new script would be
-/// skipped silently. A `build.rs` could watch the directory instead, but then every edit of a golden script would
-/// recompile all crates that depend on this one.
+/// Fails if a new golden script has no test yet, because Cargo does not recompile when a script is added. Watching the
+/// directory from `build.rs` would avoid this, but would rebuild all dependent crates after every script edit.
 #[test]
 fn every_golden_script_is_compiled_into_a_test() {
     let program = std::env::current_exe().unwrap();
@@ -85,13 +84,13 @@ enum RunnerCommand {
     Apply,
     /// Applies this number of empty command groups, each in its own batch.
     Groups(u64),
-    /// Prints the rows of the given tables, or else of all tables except `register` and `outcome`.
+    /// Prints the rows of the given tables. By default, prints all tables except `register` and `outcome`.
     Dump(#[arg(optional)] Vec<String>),
     /// Prints all rows in hexadecimal, as they are stored on disk.
     Raw,
     /// Prints the number of rows in each table.
     Count,
-    /// Prints the entries that were added to the usage logs since the last `usage`.
+    /// Prints the entries that were added to the usage logs since this command last ran.
     Usage,
     /// Prints the time at which the next tick is due.
     Alarm,
@@ -102,7 +101,7 @@ enum RunnerCommand {
 
 /// The script arguments that set the session and sequence numbers of a command group.
 struct GroupOptions {
-    /// `s=` is the session. It defaults to the newest one, except for commands that are sent outside a session.
+    /// `s=` is the session. Commands that need a session use the newest one by default.
     session: Option<u64>,
     /// `q=` is the sequence number. It defaults to the session's next one.
     sequence: Option<u64>,
@@ -121,7 +120,8 @@ where
     Ok(value)
 }
 
-/// Runs a script against a state machine, and tracks the defaults of omitted arguments.
+/// Runs a script against a state machine. Remembers values such as the current time and session, so that commands can
+/// omit them.
 struct Runner {
     machine: Machine,
     rows: Memory,
@@ -137,7 +137,7 @@ struct Runner {
     names: BTreeMap<[u8; 16], String>,
     /// The ids of the reservations, in the order in which they were made.
     reservations: Vec<[u8; 16]>,
-    /// The keys of the entries that `usage` has shown.
+    /// The keys of the entries that the `usage` command has already printed.
     shown_usage: BTreeSet<Vec<u8>>,
 }
 
@@ -166,8 +166,7 @@ impl goldenscript::Runner for Runner {
             RunnerCommand::Count => Ok(self.format_row_counts()),
             RunnerCommand::Usage => self.format_new_usage(),
             RunnerCommand::Alarm => {
-                // Look as far ahead as possible. The bound is the latest time that fits into the 48-bit timestamp of an
-                // id.
+                // Search up to the latest supported time. Timestamps must fit in 48 bits.
                 let next = next_tick_ms(&self.rows, (1 << 48) - 2)?;
                 Ok(next.map_or("none".to_owned(), |at_ms| at_ms.to_string()))
             }
@@ -289,7 +288,7 @@ fn new_batch(at_ms: u64, groups: Vec<Group>) -> Batch {
     Batch { at_ms, random: [0; RANDOM_BYTES], groups }
 }
 
-/// Pads a name with zeros, to use it in place of a hash and keep the output readable.
+/// Pads a name with zeros to 16 bytes. The tests use the result instead of a hash, so that their output is readable.
 fn pad(name: &str) -> [u8; 16] {
     let mut bytes = [0; 16];
     bytes[..name.len()].copy_from_slice(name.as_bytes());

@@ -7,7 +7,7 @@ use tallykeep_primitives::terms::{LimitChange, LimitChanges};
 use super::{Result, Runner, pad, take_argument, unpad};
 use crate::*;
 
-/// The policy type that `grant` always uses, and that `plan` and `terms` use by default.
+/// The default policy type of the script commands `plan` and `terms`. The `grant` command always uses this type.
 pub(super) const DEFAULT_TYPE: &str = "api";
 
 /// A client's request. A limit looks like `3/1s`, and a cost like `2` or `"a=2,b=1"`. `policy` is the type of a stored
@@ -21,7 +21,7 @@ pub(super) const DEFAULT_TYPE: &str = "api";
 #[derive(Clone, goldenscript::Command)]
 #[rustfmt::skip] // Keeps each attribute on the line of its field.
 pub(super) enum Request {
-    /// Checks the limits of an identifier, and counts the cost if it is allowed.
+    /// Checks the limits of an identifier, and counts the cost if the request is allowed.
     Check {
         identifier: String,
         #[arg(optional)] limits: Vec<Limit>,
@@ -39,7 +39,8 @@ pub(super) enum Request {
         #[arg(key)] time: Option<u64>,
         #[arg(key)] author: Option<String>,
     },
-    /// Checks two identifiers, and counts both or neither. `also` has the form `IDENTIFIER[:COST]`.
+    /// Checks two identifiers, and counts the costs only if both checks pass. `also` gives the second check as
+    /// `IDENTIFIER[:COST]`.
     Atomic {
         identifier: String,
         #[arg(optional)] limits: Vec<Limit>,
@@ -47,8 +48,8 @@ pub(super) enum Request {
         #[arg(key, optional)] cost: Cost,
         #[arg(key)] also: Option<String>,
     },
-    /// Reserves a cost for one or two identifiers atomically. `for` is the time to live, by default a minute. `expiry`
-    /// is the action on expiry: `release` or `charge`.
+    /// Reserves a cost for one or two identifiers atomically. `for=` sets the time to live, which defaults to one
+    /// minute. `expiry=` sets the action on expiry: `release` or `charge`.
     Reserve {
         identifier: String,
         #[arg(optional)] limits: Vec<Limit>,
@@ -58,14 +59,15 @@ pub(super) enum Request {
         #[arg(key = "for")] ttl_ms: Option<u64>,
         #[arg(key)] expiry: Option<String>,
     },
-    /// Clears the counts of an identifier, or only that of one limit.
+    /// Clears the counts of an identifier. If `limit` is given, clears only that limit's count.
     Reset {
         identifier: String,
         #[arg(key)] policy: Option<String>,
         #[arg(key)] limit: Option<String>,
         #[arg(key)] object: Option<String>,
     },
-    /// Refunds an amount. `policy`, `charged` and `billed` each name a policy type, and select the [`RefundScope`].
+    /// Refunds an amount. Pass the policy type as `policy=` for [`RefundScope::All`], as `charged=` for
+    /// [`RefundScope::Charged`], or as `billed=` for [`RefundScope::Billed`].
     Refund {
         identifier: String,
         #[arg(key)] amount: Cost,

@@ -239,7 +239,7 @@ impl Runner {
         Ok(format!("{} {key} {value}", table.name()).trim_end().to_owned())
     }
 
-    /// Formats the entries of the usage logs that were added since the last call.
+    /// Formats the entries that were added to the usage logs since the last call.
     pub(super) fn format_new_usage(&mut self) -> Result<String> {
         let mut shown = String::new();
         for (key, value) in &self.rows.entries() {

@@ -10,7 +10,7 @@ use tallykeep_machine::audit::EntryReader;
 use tallykeep_machine::format::BLOCK_ENTRIES;
 use tallykeep_machine::{Effects, Overlay, Row, Snapshot, Table, View, Write, keys};
 
-/// One map for each table. A clone is a snapshot: the two share a table until one of them writes to it.
+/// Stores each table in a copy-on-write map, so a clone is a cheap snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Memory {
     tables: [Arc<BTreeMap<Vec<u8>, Vec<u8>>>; Table::ALL.len()],
@@ -28,15 +28,15 @@ impl Memory {
         }
     }
 
-    /// Applies the writes of `change`, which must succeed.
+    /// Runs `change` and applies its writes. Panics if `change` fails.
     pub fn update(&mut self, change: impl FnOnce(&mut Overlay) -> io::Result<()>) {
         let mut rows = Overlay::new(self, 0);
         change(&mut rows).unwrap();
         self.apply(&Effects { writes: rows.into_writes(), events: Vec::new() });
     }
 
-    /// Returns the encoded record of every audit entry, keyed by [`keys::entry`]. Entries that are stored packed
-    /// together are unpacked.
+    /// Returns the encoded record of every audit entry, keyed by [`keys::entry`]. Entries that share a row are returned
+    /// separately.
     pub fn entries(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let mut all = BTreeMap::new();
         for (table, count) in [(Table::Entry, 1), (Table::Summary, BLOCK_ENTRIES)] {

@@ -48,8 +48,8 @@ pub(super) struct Account {
     returned: u64,
     /// The reserved cost of each open reservation, keyed by reservation number.
     holds: BTreeMap<usize, u64>,
-    /// The remaining amount after the last operation, or `None` if the account has no open billing period, credits or
-    /// reservations.
+    /// The value of `remaining()` after the last operation. `None` if the account has no open billing period, no
+    /// credits and no reservations.
     last_remaining: Option<u64>,
     /// The threshold and the remaining amount of each expected `low_balance` alert.
     pub(super) alerts: Vec<(u64, u64)>,
@@ -147,8 +147,8 @@ impl Account {
         self.alerts.extend(reached.map(|amount| (*amount, remaining)));
     }
 
-    /// Removes unused billing periods that were opened only by a denied request, so that they do not affect where other
-    /// periods begin.
+    /// Removes billing periods in which nothing was recorded, so that they do not shorten periods that are opened
+    /// later.
     fn remove_unused_periods(&mut self) {
         self.periods.retain(|period| {
             period.has_ended
@@ -248,7 +248,7 @@ impl Account {
         self.bill(at_ms, cost);
     }
 
-    /// Uses one credit, if there is any.
+    /// Spends one credit. Returns false if none is left.
     fn use_credit(&mut self) -> bool {
         match self.order_grants().into_iter().find(|at| self.grants[*at].balance > 0) {
             Some(at) if self.grants[at].expires_ms < u64::MAX || self.returned == 0 => {
@@ -261,8 +261,8 @@ impl Account {
         true
     }
 
-    /// Refunds usage at `at_ms`, and returns the refund's split into allowance, credits and overage (rule 19 of
-    /// `counting.md`).
+    /// Refunds usage from the billing period that contains `at_ms`. Returns how much of the refund was allowance,
+    /// credits and overage (rule 19 of `counting.md`).
     pub(super) fn refund(&mut self, at_ms: u64, amount: u64) -> Payment {
         let mut refunded = Payment::default();
         let Some(at) = self.find(at_ms) else { return refunded };
@@ -292,7 +292,8 @@ impl Account {
         self.open(self.now_ms).is_exhausted = false;
     }
 
-    /// Lowers the amount of a grant, and returns the credits that this removes (rule 20 of `counting.md`).
+    /// Lowers the grant at index `at` to `amount`. Returns how many unspent credits were removed (rule 20 of
+    /// `counting.md`).
     pub(super) fn revoke(&mut self, at: usize, amount: u64) -> u64 {
         let grant = &mut self.grants[at];
         let removed = grant.balance.min(grant.amount - amount);
@@ -312,7 +313,8 @@ impl Account {
         self.find(self.now_ms).is_some_and(|at| self.periods[at].is_exhausted)
     }
 
-    /// Returns the statements, with their corrections added (rules 16 and 21 of `counting.md`).
+    /// Returns the expected statement of each billing period, with all corrections applied (rules 16 and 21 of
+    /// `counting.md`).
     pub(super) fn build_statements(&self) -> Vec<(&Period, Figures)> {
         let mut periods =
             Vec::from_iter(self.periods.iter().filter(|period| !period.amounts.is_empty()));

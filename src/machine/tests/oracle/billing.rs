@@ -20,8 +20,8 @@ use super::{Retry, build_check, decisions, verify_summary};
 use crate::tests::server::{HOUR_MS, Server, TYPE, TestResult, locate, parse_limits, run_cases};
 use crate::*;
 
-/// Time after which an expired reservation can no longer be settled: five minutes (rule 12 of `counting.md`), plus ten
-/// seconds for late ticks.
+/// How long a reservation can still be settled after it expires: five minutes (rule 12 of `counting.md`), plus ten
+/// seconds in case the tick that removes it is late.
 const GRACE_MS: u64 = 310_000;
 
 #[test]
@@ -112,8 +112,8 @@ fn scenario() -> impl Strategy<Value = (String, Vec<Step>)> {
     ];
     (select(&PERIODS[..]), select(&["day", "week", "5h"][..])).no_shrink().prop_flat_map(
         |(periods, other)| {
-            // Disable low-balance alerts if the billing period can change, because the remaining allowance is
-            // unspecified between such a change and the next request.
+            // Use low-balance alerts only in scenarios whose billing period never changes. The oracle cannot predict
+            // the remaining allowance right after such a change.
             let changes_periods = periods.len() > 1;
             let alerts = if changes_periods { "" } else { ",alert-remaining=0,alert-remaining=4" };
             let terms = || (select(&[0, 3, 6, 20][..]), select(&["", "", "", ",soft"][..]));
@@ -188,7 +188,8 @@ struct KnownReservation {
     id: [u8; 16],
     created_ms: u64,
     on_expiry: OnExpiry,
-    /// When the reservation expires or, once expired, when its grace period ends. `None` after the grace period.
+    /// The reservation's next deadline: first its expiry, then the end of its grace period. `None` if the reservation
+    /// is settled or both deadlines have passed.
     due_ms: Option<u64>,
     is_expired: bool,
     costs: Vec<(Limit, u64)>,
@@ -226,7 +227,7 @@ impl Oracle {
         self.catalog.terms(0).unwrap()
     }
 
-    /// Returns the account of the named limit, after updating it to the customer's current plan and overrides.
+    /// Applies the customer's current plan and overrides to the account of the limit `name`, and returns the account.
     fn account(&mut self, name: &str) -> &mut Account {
         let limit = self.terms().limits.into_iter().find(|limit| limit.key() == name).unwrap();
         let account = self.accounts.get_mut(name).unwrap();
@@ -234,7 +235,7 @@ impl Oracle {
         account
     }
 
-    /// Returns a copy of a limit's account, for a request that may leave the account unchanged.
+    /// Returns the account as it would be after adopting `limit`, without changing the original.
     fn preview(&self, limit: &Limit) -> Account {
         let mut account = self.accounts[&*limit.key()].clone();
         account.adopt(limit);
@@ -335,7 +336,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Returns the name of a grant's limit, and the grant's position in that account.
+    /// Finds the grant `id`. Returns the name of its account, and its index in that account's `grants`.
     fn find_grant(&self, id: u8) -> Option<(String, usize)> {
         self.accounts.iter().find_map(|(name, account)| {
             Some((name.clone(), account.grants.iter().position(|grant| grant.id == id)?))
@@ -364,7 +365,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Revokes a grant down to `amount`, and verifies the outcome (rule 20 of `counting.md`).
+    /// Reduces a grant to `amount` credits, and verifies the outcome (rule 20 of `counting.md`).
     fn revoke(&mut self, id: u8, amount: u64) -> TestResult {
         let outcome = self.server.change_grant(id, GrantAction::Revoke { amount }, None);
         let Some((name, at)) = self.find_grant(id) else {
@@ -390,7 +391,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Advances the time, and stops at each point where a reservation ends or the customer's terms change.
+    /// Advances the time to `until_ms`. Processes each reservation deadline and each scheduled change of the customer's
+    /// terms along the way.
     fn wait_until(&mut self, until_ms: u64) {
         while self.server.now_ms < until_ms {
             let due = self.reservations.iter().filter_map(|reservation| reservation.due_ms);
@@ -404,8 +406,8 @@ impl Oracle {
             self.catalog.wait_until(now_ms);
             let after = self.terms();
             for (account, limit) in self.accounts.values_mut().zip(&after.limits) {
-                // Switch the account to the new limit only if its billing period is the same. A change of the billing
-                // period takes effect only with the customer's next request (rule 17 of `counting.md`).
+                // Adopt the new limit now only if it keeps the account's billing period. A different billing period
+                // takes effect with the customer's next request (rule 17 of `counting.md`).
                 if has_changed && account.has_period_of(limit) {
                     account.adopt(limit);
                 }
@@ -464,13 +466,14 @@ impl Oracle {
         let is_admitted = !is_blocked && full.iter().all(|limit| limit.soft);
         let would_deny = is_admitted && full.iter().any(|limit| !limit.metered);
         prop_assert_eq!(decision.limit_decision.allowed, is_admitted, "{:?}", decision);
-        // Unmetered limits count an explicit cost from Envoy even if they deny the request (rule 23 of `counting.md`).
+        // If Envoy states a cost, unmetered limits count that cost even when the request is denied (rule 23 of
+        // `counting.md`).
         let is_stated = matches!(kind, Kind::Envoy(GatewayMode::StatedCost | GatewayMode::Report));
         let is_overridden = is_stated && (!is_admitted || would_deny);
         let is_billed = is_admitted || kind == Kind::Envoy(GatewayMode::Report);
 
-        // If a reduced allowance triggers a low-balance alert, even a denied request logs that alert (rule 22 of
-        // `counting.md`).
+        // Lowering the allowance can cross a low-balance threshold. The next request then triggers the alert, even if
+        // that request is denied (rule 22 of `counting.md`).
         let metered = || consulted.iter().map(|(limit, _)| limit).filter(|limit| limit.metered);
         let has_alert =
             |limit: &Limit| self.preview(limit).alerts != self.accounts[&*limit.key()].alerts;
@@ -480,7 +483,7 @@ impl Oracle {
 
         let mut costs = consulted.clone();
         if let Kind::Reserve { .. } = kind {
-            // A limit with a cost of 0 is part of the reservation even if it was not checked (rule 13 of
+            // The reservation also covers limits that were not checked because their cost is 0 (rule 13 of
             // `counting.md`).
             let named = terms.limits.iter().filter(|limit| find_cost(&cost, limit) == Some(0));
             let unchecked =
@@ -551,7 +554,8 @@ impl Oracle {
         if is_admitted { Ok(()) } else { self.verify_retry_time(&operation, &consulted, decision) }
     }
 
-    /// Verifies that a denied request is admitted at its retry time if all reservations are released.
+    /// Verifies that a denied request succeeds at the retry time given in `denial`. The retry runs with all
+    /// reservations released.
     fn verify_retry_time(
         &self,
         operation: &Operation,
@@ -583,9 +587,8 @@ impl Oracle {
             return retry.verify_never_admitted(&changes_ms, probes_ms);
         }
         for at_ms in retry.list_times_ms(retry_ms) {
-            // Skip the assertion if credits expire before the retry and the retry time could not account for that. The
-            // retry time considers only the credits that expire by the end of the billing period that the request is
-            // waiting for.
+            // Skip the assertion if credits expire by `at_ms`, because the retry time usually ignores their expiry. The
+            // exception (`is_foreseen`) is a retry that waits for the limit's next billing period.
             let is_unforeseen = |(index, limit_cost): (usize, &(Limit, u64))| {
                 let is_foreseen = has_stable_terms
                     && !is_covered(limit_cost)

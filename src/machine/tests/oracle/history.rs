@@ -28,14 +28,14 @@ struct Record {
     window_ends_ms: u64,
     /// The cost of the request. A refund is negative.
     requests: Bounds,
-    /// The number of the request's reservation, until it is settled.
+    /// Identifies the request's reservation while that reservation is unsettled.
     reservation: Option<usize>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct History {
     limit: Limit,
-    /// The lowest and the highest refill rate of all limits that have shared this count.
+    /// The lowest and the highest refill rate that this limit has had.
     rates: Bounds,
     /// The token bucket's refill rates up to the last counted request, as pairs of start time and rate. `None` if the
     /// documented rules do not determine them.
@@ -47,8 +47,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Returns a key that is equal for limits that share one count. It omits the fields that a plan can change, such as
-    /// the number of requests, because changing them keeps the count (rules 1 and 8 of `counting.md`).
+    /// Returns the key that identifies the count of `limit`. A plan change must keep the count, so the key omits the
+    /// fields that a plan can set, such as `requests` (rules 1 and 8 of `counting.md`).
     pub(super) fn count_key(limit: &Limit) -> String {
         let (requests, burst, soft, alert_percents, alert_remaining) = Default::default();
         Limit { requests, burst, soft, alert_percents, alert_remaining, ..limit.clone() }
@@ -97,8 +97,8 @@ impl History {
         }
     }
 
-    /// Discards the exact refill rates if the rate has varied. Counts are then only bounded by the slowest and the
-    /// fastest rate.
+    /// Discards `timeline` if the refill rate has ever changed. Without `timeline`, the oracle predicts a range for the
+    /// count instead of an exact value.
     pub(super) fn discard_timeline(&mut self) {
         if self.has_several_rates() {
             self.timeline = None;
@@ -177,8 +177,8 @@ impl History {
         if self.limit.algorithm == Algorithm::SlidingWindow && self.count(now_ms).max == 0 {
             self.records.clear();
         }
-        // A token bucket stores a new refill rate only when it counts a request. If the cost may be 0, the oracle
-        // cannot tell whether that happened, so it discards the exact rates.
+        // A token bucket stores a new refill rate only when it counts a nonzero cost. If the cost may be 0, the stored
+        // rate is unknown, so discard the timeline.
         self.timeline.take_if(|_| requests.min == 0);
         if let Some(timeline) = &mut self.timeline {
             timeline.extend(self.current.take());
@@ -187,7 +187,8 @@ impl History {
         self.records.push(Record { at_ms: now_ms, window_ends_ms, requests, reservation });
     }
 
-    /// Refunds requests. A sliding window refunds from its current window first.
+    /// Subtracts `amount` from the count. For a sliding window, subtracts from the current window first and then from
+    /// the previous one.
     pub(super) fn refund(&mut self, now_ms: u64, amount: u64) {
         self.discard_timeline();
         let mut amount = amount.cast_signed();
@@ -216,7 +217,7 @@ impl History {
         }
     }
 
-    /// Lowers a reservation to `cost`, and returns the resulting decrease in its window's count.
+    /// Settles a reservation by lowering its recorded cost to `cost`. Returns how much the limit's count decreases.
     pub(super) fn settle(&mut self, now_ms: u64, reservation: usize, cost: u64) -> Bounds {
         self.discard_timeline();
         let found = self.records.iter().position(|record| record.reservation == Some(reservation));

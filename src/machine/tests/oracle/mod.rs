@@ -229,7 +229,8 @@ impl<'a> Retry<'a> {
         times_ms
     }
 
-    /// Verifies that the request is not admitted at the times `soon_ms`, nor a year after the last of `changes_ms`.
+    /// Verifies that a retry fails at each time in `soon_ms`, and still fails a year after the last time in
+    /// `changes_ms`.
     fn verify_never_admitted(&self, changes_ms: &[u64], soon_ms: Vec<u64>) -> TestResult {
         let last_ms = changes_ms.iter().copied().fold(self.server.now_ms, u64::max);
         for at_ms in soon_ms.into_iter().chain([last_ms + 367 * 24 * HOUR_MS]) {
@@ -329,7 +330,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Updates the [`History`] of each of the policy's limits with the limit's current refill rate.
+    /// Records the current refill rate of each limit in that limit's [`History`].
     fn record_rates(&mut self) {
         for (identifier, histories) in (0..).zip(&mut self.histories) {
             for limit in self.catalog.terms(identifier).into_iter().flat_map(|terms| terms.limits) {
@@ -369,8 +370,8 @@ impl Oracle {
                 }
             }
         }
-        // A reservation that is charged on expiry becomes committed when a tick removes it. The oracle does not model
-        // ticks, so it queries the server.
+        // With `OnExpiry::Charge`, a tick commits and removes the expired reservation. The oracle does not model ticks,
+        // so ask the server whether the reservation still exists.
         for (number, reservation) in self.reservations.iter_mut().enumerate() {
             let is_charged = reservation.state == ReservationState::Expired
                 && reservation.on_expiry == OnExpiry::Charge;
@@ -441,8 +442,8 @@ impl Oracle {
                 let history = self.history(request.identifier, limit);
                 history.select_rate(now_ms, limit, changed_ms);
                 if is_duplicate && !is_admitted {
-                    // This denied atomic request checks the same identifier twice. The second decision includes the
-                    // first check's cost, which was then rolled back, so it cannot be compared with the recorded count.
+                    // Skip the second check of the same identifier in a denied atomic request. Its decision includes
+                    // the cost of the first check, but that cost was rolled back.
                     continue;
                 }
                 let cost = *cost;
@@ -551,7 +552,8 @@ impl Oracle {
         })
     }
 
-    /// Verifies that a denied request is admitted at its retry time and not before, if all reservations are released.
+    /// Verifies that a denied request succeeds at `retry_ms`, and no earlier. The retries run with all reservations
+    /// released.
     fn verify_retry_time(
         &self,
         operation: &Operation,
@@ -569,12 +571,12 @@ impl Oracle {
         let changes_ms = Vec::from_iter(
             by_policy.flat_map(|request| self.catalog.list_changes_ms(request.identifier)),
         );
-        // The retry time must be the earliest possible time in two cases: no change of the customer's limits is
-        // scheduled, or the request is a single check and no reservations are open.
+        // Whether the state machine must report the earliest time at which a retry succeeds. If this is false, it may
+        // report a later time.
         let is_earliest = changes_ms.is_empty() || (is_single && !retry.had_reservations);
         if retry_ms == LimitDecision::NEVER_MS {
-            // The response says that no retry can succeed. Test that just before each scheduled change of limits, when
-            // the old limits have had the most time to recover.
+            // The response says that no retry can succeed. Test this when a retry has the best chance: just before each
+            // scheduled change of limits.
             let last_ms =
                 changes_ms.iter().map(|at_ms| now_ms + (at_ms - 1 - now_ms) / 1000 * 1000);
             let probes_ms = if is_earliest { last_ms.collect() } else { Vec::new() };
@@ -588,8 +590,8 @@ impl Oracle {
         let has_limit = |request: &Request, predicate: fn(&Limit) -> bool| {
             self.terms(request).is_some_and(|terms| terms.limits.iter().any(predicate))
         };
-        // Skip requests in which a soft and an enforced check may share a count, because the soft check can consume the
-        // capacity that the enforced check waits for.
+        // Skip requests that check one identifier with different limits, if any of those limits is soft. The soft check
+        // could use up the shared capacity and make the retry fail.
         if requests
             .iter()
             .any(|request| is_mixed(request) && has_limit(request, |limit| limit.soft))
@@ -657,8 +659,8 @@ impl Oracle {
         for (identifier, limit, reserved, refunded) in std::mem::take(&mut reservation.holds) {
             let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
-            // If the identifier was reset, this recreates the limit's history with the refill rate from the time of the
-            // reservation. The rate may have changed since then, so record the current rates too.
+            // Recreate the history in case a reset has removed it. `limit` dates from the time of the reservation, so
+            // also record the current refill rates.
             self.history(identifier, &limit);
             self.record_rates();
             let history = self.history(identifier, &limit);
@@ -667,7 +669,8 @@ impl Oracle {
                 history.settle(now_ms, number, cost);
             }
             history.discard_timeline();
-            // Charge the part of the cost that was never reserved, or was refunded on expiry.
+            // Charge the part of the cost that the reservation does not cover. Any amount that was refunded on expiry
+            // is no longer covered.
             let excess =
                 |refunded: i64| (cost.cast_signed() - reserved.cast_signed() + refunded).max(0);
             history.add(

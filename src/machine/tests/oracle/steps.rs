@@ -34,13 +34,13 @@ pub(super) enum Step {
     },
     Check(Request),
     Charge(Request),
-    /// Checks several identifiers atomically. If `reserve` has a time to live and an expiry action, the costs are
-    /// reserved.
+    /// Checks several identifiers atomically. If `reserve` is set, reserves the costs with that time to live and expiry
+    /// action.
     All {
         requests: Vec<Request>,
         reserve: Option<(u64, OnExpiry)>,
     },
-    /// Settles a reservation. `back` is its position, counted from the newest.
+    /// Settles a reservation. `back` is 0 for the newest one, 1 for the one before, and so on.
     Settle {
         back: usize,
         settlement: Settlement,
@@ -68,8 +68,8 @@ pub(super) enum Step {
     },
 }
 
-/// The sets of limit windows that a scenario can use, each with the time unit for the scenario's waits, in ms. The time
-/// zones cover different daylight saving changes: at 2:00, at midnight, and by only half an hour.
+/// Each row is `(limit windows, time unit for waits in ms)`, and each scenario uses one row. The time zones cover three
+/// kinds of daylight saving change: at 2:00, at midnight, and by half an hour.
 const WINDOWS: [(&[&str], u64); 6] = [
     (&["/1s", "/10s", "/1s,sliding-window", "/1s,token-bucket", ",concurrency", "/month"], 100),
     (&["/1s,token-bucket", "/10s,token-bucket,burst=9"], 30),
@@ -79,8 +79,8 @@ const WINDOWS: [(&[&str], u64); 6] = [
     (&["/month,timezone=America/Havana", "/day,timezone=Australia/Lord_Howe", "/1s"], HOUR_MS),
 ];
 
-/// Start times shortly before the 2027 daylight saving changes of the time zones in [`WINDOWS`], plus one on an
-/// ordinary day.
+/// The times at which a scenario can start. All but the last are shortly before a daylight saving change in one of the
+/// time zones in [`WINDOWS`].
 const STARTS: [&str; 7] = [
     "2027-03-13T12:00Z",
     "2027-03-27T12:00Z",
@@ -135,7 +135,8 @@ fn limits(windows: &'static [&str], requests: &'static [u64]) -> BoxedStrategy<L
     limits.boxed()
 }
 
-/// Generates a change of one limit for a plan or an override. The policy may lack that limit.
+/// Generates a change to one limit, for use in a plan or an override. The change may name a limit that is not in the
+/// policy.
 fn limit_change(windows: &[&str], requests: &'static [u64]) -> BoxedStrategy<String> {
     let unnamed = windows.iter().map(|window| format!("1{window}").parse::<Limit>().unwrap());
     let keys =
@@ -156,8 +157,8 @@ fn cost() -> impl Strategy<Value = Cost> {
 
 fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> BoxedStrategy<Step> {
     let identifier = || select(&[0, 0, 0, 1][..]);
-    // Allow only one window length when a request specifies its own unnamed fixed-window limit. Such limits share one
-    // count even if their window lengths differ. The oracle does not model that case, but `model.rs` does.
+    // Keep an unnamed fixed-window limit in a request only if its window is one second. Unnamed limits with different
+    // windows would share one count, and the oracle does not model that.
     let is_long_unnamed_window = |limits: &Limits| matches!(&limits[..], [limit] if *limit == Limit::new(limit.requests, limit.window_ms) && limit.window_ms > 1000);
     let config =
         prop::option::weighted(if windows.len() == 1 { 0.01 } else { 0.2 }, limits(windows, all))

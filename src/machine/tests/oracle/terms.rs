@@ -148,8 +148,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Changes one of a customer's terms, and returns whether the value differs from before. `ends_period` returns
-    /// whether the new limits would end an open billing period.
+    /// Changes one of a customer's terms, and returns true if the new value differs from the old one. The callback
+    /// `ends_period` must report whether the new limits would end an open billing period.
     pub(super) fn change(
         &mut self,
         server: &mut Server,
@@ -304,9 +304,8 @@ impl Customer {
 }
 
 impl Terms {
-    /// Returns the time at which a plan change scheduled for the end of the billing period takes effect. That is the
-    /// end of the longest current period among the metered limits, or among the calendar limits if none is metered
-    /// (rule 2 of `counting.md`).
+    /// Returns the end of the current billing period. This is the longest period among the metered limits, or among the
+    /// calendar limits if none is metered (rule 2 of `counting.md`).
     fn find_period_end_ms(&self, now_ms: u64) -> Option<u64> {
         let limits = self.limits.iter().filter(|limit| limit.metered || limit.period.is_some());
         let periods = limits.map(|limit| (limit.metered, find_period(limit, now_ms)));
@@ -315,7 +314,8 @@ impl Terms {
         ranks.max().map(|(.., end_ms)| end_ms)
     }
 
-    /// Returns the limits that a request is checked against, each with its cost (rules 5 and 6 of `counting.md`).
+    /// Returns the limits that a request is checked against, each with its cost. If `cost` omits a limit, a metered
+    /// limit is skipped and any other limit costs 1 (rules 5 and 6 of `counting.md`).
     pub(super) fn applicable_limits(&self, cost: &Cost) -> Vec<(Limit, u64)> {
         let is_billed =
             self.limits.iter().any(|limit| limit.metered && find_cost(cost, limit) > Some(0));

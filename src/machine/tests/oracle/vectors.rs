@@ -1,5 +1,5 @@
-//! Runs the test cases of the client libraries' fallback rate limiter (`tests/data/vectors.json`) against the state
-//! machine. Both must allow the same requests, and report the same remaining amounts, reset times and retry times.
+//! Tests that the state machine makes the same decisions as the fallback rate limiter in the client libraries. The
+//! shared test cases are in `tests/data/vectors.json`.
 
 #[path = "../../../../tests/support/vectors.rs"]
 #[allow(dead_code, reason = "these cases have no long values")]

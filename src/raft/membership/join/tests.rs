@@ -1,5 +1,5 @@
-//! Tests the cases of the join state machine that the model checker in `model.rs` omits: restores
-//! from a backup, mismatched member lists, and two processes with the same node id.
+//! Tests the join state machine in three cases that the model checker in `model.rs` omits: a
+//! restore from a backup, mismatched member lists, and two processes with the same node id.
 
 use super::*;
 use crate::types::NodeAddress;

@@ -22,12 +22,12 @@ const NODE: u64 = 1;
 const WINDOW_MS: u64 = 24 * 60 * 60 * 1000;
 /// The limit of each limiter. The first is reached quickly, and the last is never reached.
 const LIMITS: [u64; 3] = [3, 40, 1_000_000];
-/// Every nth limiter request is a reset.
+/// One in this many limiter requests is a reset instead of a check.
 const RESET_EVERY: usize = 23;
 /// Entries are padded so that the Raft log soon grows large enough to be truncated.
 const PADDING_BYTES: usize = 700;
 
-/// The state that the clients of a load share.
+/// State shared by all clients that generate load.
 #[derive(Default)]
 pub struct LoadState {
     /// Number of requests that got a response.
@@ -41,14 +41,16 @@ pub struct LoadState {
 pub struct History {
     /// The `type` of the client's entries, and the prefix of its limiter identifiers.
     name: String,
-    /// The id of each entry, by the entry's number; `None` if its outcome is unknown.
+    /// The ids of the entries, in the order sent. `None` marks an entry that may or may not have
+    /// been stored.
     entries: Vec<Option<String>>,
-    /// For each limiter, how many requests it may have admitted since its last reset.
+    /// For each limiter, the set of counts that are consistent with the responses so far.
     counts: [BTreeSet<u64>; LIMITS.len()],
     limiter_requests: usize,
 }
 
-/// The outcome of a request: it got a response, it had no effect, or it may have been applied.
+/// What the client knows about a request: its result (`Responded`), that it was not applied
+/// (`Unchanged`), or nothing (`Unknown`).
 enum Outcome {
     Responded(Response),
     Unchanged,
@@ -128,8 +130,8 @@ impl History {
         let number = self.entries.len();
         let details = json!({"number": number, "padding": padding(number)});
         let body = json!({"type": self.name, "action": "entry", "details": details});
-        // The node packs every 256 entries into a storage block. Send eight entries per request, so
-        // that packing happens often enough for crashes to interrupt it.
+        // Add seven filler entries, so that the log grows faster. The node packs every 256 entries
+        // into a block, and some crashes should interrupt that work.
         let mut entries = vec![json!({"type": "filler", "action": "entry"}); 8];
         entries[0] = body;
         let outcome = post(api, "/log/batch", json!({"entries": entries}).to_string()).await;
@@ -139,9 +141,8 @@ impl History {
             self.entries.push(Some(id));
             return true;
         }
-        // Record a failed request only if its entry may have been stored. If the node reported no
-        // effect, the next entry reuses the number. If that report was wrong, `verify` then finds
-        // the number twice.
+        // Record an entry whose outcome is unknown as `None`, so that `verify` accepts both its
+        // presence and its absence.
         if matches!(outcome, Outcome::Unknown) {
             self.entries.push(None);
         }

@@ -1,4 +1,4 @@
-//! Crash points of a follower that has lost its data and receives a snapshot from the leader.
+//! Crashes a wiped follower while it catches up from the leader's snapshot.
 
 use std::process::ExitStatus;
 use std::rc::Rc;
@@ -8,17 +8,17 @@ use super::subject::{Subject, assert_no_errors, was_killed};
 use super::traces::{Traces, borrow_environment};
 use crate::support::{Load, Record, Setup, Shim, TestCluster};
 
-/// The smallest valid log size, which makes snapshots frequent.
+/// The smallest valid snapshot threshold, so that snapshots are frequent.
 const SETTINGS: &str = "snapshot_log_bytes = 65536";
 /// The load has few workers, to leave CPU time for the nodes.
 const WORKERS: usize = 2;
 /// Number of requests that must be acknowledged in each phase of the scenario.
 const REQUESTS: u64 = 40;
-/// The disk operation that completes the initialization of a data directory. This scenario crashes
-/// no earlier, because the single-node test already covers the initialization.
+/// The last disk operation in the initialization of a data directory. This scenario skips earlier
+/// crash points, because the single-node test covers them.
 const DIRECTORY_INITIALIZED: &str = "rename snapshots/DIRECTORY_ID";
 
-/// A three-node cluster in which a follower is wiped before each crash point.
+/// A three-node cluster. Each test run wipes a follower, and crashes it while it rejoins.
 pub struct JoiningNode {
     shim: Rc<Shim>,
     cluster: TestCluster,
@@ -26,7 +26,7 @@ pub struct JoiningNode {
 }
 
 impl JoiningNode {
-    /// The name of the scenario in `CRASH_POINT`.
+    /// The name that selects this scenario in the `CRASH_POINT` environment variable.
     pub const SCENARIO: &str = "joining";
 
     /// Starts the cluster and writes until all Raft logs are truncated, so that an empty node needs a snapshot.

@@ -10,22 +10,22 @@ use rand::{Rng, SeedableRng};
 
 use crate::support::test_seed;
 
-/// The variable that selects a single crash point, in the format of a failure message.
+/// This environment variable reruns a single crash point. A failed test prints the value to use.
 const POINT_VARIABLE: &str = "CRASH_POINT";
-/// The variable that sets the number of crash points, or `all`.
+/// This environment variable sets how many crash points to test. Its value is a number or `all`.
 const COUNT_VARIABLE: &str = "CRASH_POINTS";
 
 /// The number of ways to crash at one write: three timings (before, during, after) times three
 /// outcomes for unsynced data (kept, lost, partly lost).
 const CRASH_VARIANTS: usize = 9;
 
-/// The data that a crash loses in addition to the process's memory.
+/// What happens to unsynced writes in a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// The process is killed, and all of its writes survive.
     Killed,
-    /// Unsynced changes are lost. The value is a random seed. With seed 0, all unsynced changes are
-    /// lost. Otherwise each file and directory keeps a random part of them.
+    /// The power fails. The value is a random seed that selects which unsynced changes are lost.
+    /// Seed 0 loses all of them.
     PowerFailure(u64),
 }
 
@@ -116,8 +116,8 @@ impl Plan {
         Self { requested, count, seed: test_seed() }
     }
 
-    /// Returns `None` unless `CRASH_POINT` is set. Otherwise returns that point, or an empty list if it belongs to none
-    /// of `scenarios`.
+    /// If `CRASH_POINT` is set, returns the points to test. The list contains the requested point,
+    /// or is empty if that point belongs to none of `scenarios`.
     pub fn requested_points(&self, scenarios: &[&str]) -> Option<Vec<Point>> {
         let requested = self.requested.as_ref()?;
         let is_included = scenarios.contains(&&requested.scenario[..]);
@@ -131,8 +131,8 @@ impl Plan {
     /// crash variant. Each crash point uses a random occurrence of its label.
     pub fn choose(&self, scenarios: &[Steps]) -> Vec<Point> {
         let mut random = StdRng::seed_from_u64(self.seed);
-        // Put at most one crash point per label into each round, so that a prefix of the
-        // concatenated rounds covers as many labels as possible.
+        // Arrange the crash points in rounds, so that every kind of disk operation is tested once
+        // before any kind is tested twice.
         let mut rounds: Vec<Vec<Point>> = vec![Vec::new(); CRASH_VARIANTS];
         for Steps { scenario, labels, first_eligible } in scenarios {
             assert!(!labels.is_empty(), "{scenario}: no step was seen, so the shim was not loaded");

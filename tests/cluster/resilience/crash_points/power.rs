@@ -9,8 +9,8 @@
 //!   although an earlier change to another file is lost.
 //! - Pages can reach the disk out of order, so half of the files keep a random subset of their
 //!   later pages.
-//! - A file's name is durable only once its directory is synced. As POSIX permits, even a synced
-//!   file vanishes otherwise.
+//! - A file's name is durable only once its directory is synced. Until then, the file can vanish
+//!   even if its contents were synced.
 //! - A rename survives if either its source or its destination directory keeps the change.
 //!
 //! Files are identified by inode, because their names change. `steps.c` keeps a hard link to each
@@ -25,7 +25,8 @@ use std::path::{Path, PathBuf};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Identifies a file or a directory by its inode, and by the number of removed directories that had the same inode.
+/// Identifies a file or directory as `(inode, generation)`. The generation increases whenever a
+/// directory with that inode is removed.
 type FileId = (u64, u32);
 
 /// A disk writes a page completely or not at all.
@@ -50,8 +51,8 @@ enum Change {
     Renamed { target: FileId, parent: FileId, name: String, new_parent: FileId, new_name: String },
 }
 
-/// Simulates a power failure in `data`, the directory of a killed node, using the journal in `undo`. If `seed` is 0,
-/// all unsynced changes are lost.
+/// Simulates a power failure by undoing unsynced changes in the data directory `data`. The
+/// directory `undo` contains the journal of changes. If `seed` is 0, all unsynced changes are lost.
 pub fn simulate_failure(data: &Path, undo: &Path, seed: u64) {
     let journal = fs::read(undo.join("journal")).expect("a journal: the shim was loaded");
     let (changes, generations) = parse_journal(&journal);
@@ -99,7 +100,8 @@ fn is_replaced(changes: &[Change]) -> bool {
     parent == new_parent && name == new_name
 }
 
-/// With a probability of one half, restores random lost pages from `written`, to simulate out-of-order writeback.
+/// Simulates out-of-order writeback by copying random pages of `written` back into the file.
+/// `written` is the file's content before the power failure. Half of the calls do nothing.
 fn restore_random_pages(path: &Path, written: &[u8], random: &mut StdRng) {
     if random.random_bool(0.5) {
         return;
@@ -140,7 +142,8 @@ fn find_first_lost(changes: &[Change], seed: u64) -> BTreeMap<FileId, usize> {
 }
 
 impl Change {
-    /// The files and directories whose sync makes the change durable.
+    /// Returns the files or directories that this change modifies. Syncing any one of them makes
+    /// the change durable.
     fn owners(&self) -> Vec<FileId> {
         match self {
             Change::Data { file, .. } => vec![*file],
@@ -189,7 +192,7 @@ fn parse_journal(mut journal: &[u8]) -> (Vec<Change>, HashMap<u64, u32>) {
     (changes, generations)
 }
 
-/// Calls `visit` with the path and the inode of everything below `dir`, and whether it is a directory.
+/// Calls `visit(path, inode, is_dir)` for every file and directory below `dir`.
 fn walk(dir: &Path, visit: &mut impl FnMut(&Path, u64, bool)) {
     for entry in fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
@@ -206,7 +209,7 @@ struct DirectoryTree<'a> {
     data: &'a Path,
     undo: &'a Path,
     generations: HashMap<u64, u32>,
-    /// Removed directories that were created again, with their new inodes.
+    /// The new inode of each directory that was recreated to undo its removal.
     recreated: HashMap<FileId, u64>,
 }
 
@@ -215,8 +218,8 @@ impl DirectoryTree<'_> {
         match change {
             Change::Data { .. } | Change::Sync { .. } => {}
             Change::Added { target, parent, name } => {
-                // Skip the removal if the entry is no longer at this path, because it was renamed
-                // or its directory is gone.
+                // Undo the creation only if the entry is still at this path. It may have been
+                // renamed, or removed with its directory.
                 if let Some(path) = self.path(*parent, name)
                     && self.is_at(*target, &path)
                 {

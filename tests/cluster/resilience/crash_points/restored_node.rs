@@ -19,14 +19,14 @@ pub struct RestoredNode {
     shim: Rc<Shim>,
     cluster: TestCluster,
     backup: PathBuf,
-    /// The data that the node served after the first crash point was tested. It is the expected
-    /// result for all later crash points.
+    /// The data that the node served after the first restore. Every later restore must produce the
+    /// same data.
     content: Option<String>,
     traces: Traces,
 }
 
 impl RestoredNode {
-    /// The name of the scenario in `CRASH_POINT`.
+    /// Identifies this scenario in the `CRASH_POINT` environment variable.
     pub const SCENARIO: &str = "restoring";
 
     /// Makes a backup, and prepares a node that has no data yet.
@@ -45,7 +45,7 @@ impl RestoredNode {
         Self { shim, cluster, backup, content: None, traces }
     }
 
-    /// Runs a restore without a crash, and returns its steps.
+    /// Runs a restore without a crash, and returns the labels of its disk operations ("steps").
     pub async fn record_steps(&mut self) -> Vec<String> {
         let status = self.restore(None).await;
         assert!(!was_killed(status), "{status}");
@@ -102,8 +102,8 @@ impl Subject for RestoredNode {
     }
 }
 
-/// Returns the data that is visible to clients. State hashes cannot be compared, because each restore generates new
-/// signing keys.
+/// Returns the node's audit entries and object lists, for comparing two restores. The state hash is
+/// unsuitable for that, because each restore generates new signing keys.
 async fn read_content(cluster: &TestCluster) -> String {
     let mut content = String::new();
     for path in

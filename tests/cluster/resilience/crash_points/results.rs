@@ -17,14 +17,14 @@ pub struct Results {
 }
 
 impl Results {
-    /// Creates a queue of crash points, which several clusters can work through in parallel.
+    /// Queues the crash points. Several clusters can take points from the queue in parallel.
     pub fn new(points: Vec<Point>) -> Rc<Self> {
         let remaining = RefCell::new(points.into());
         Rc::new(Self { remaining, tried: RefCell::default(), failures: RefCell::default() })
     }
 
-    /// Crashes the cluster `subject` at each queued crash point. Returns the cluster when the queue is empty, or `None`
-    /// after a failure.
+    /// Tests the queued crash points on `subject`, one at a time. Returns `subject` when the queue
+    /// is empty, or `None` as soon as a test fails.
     pub async fn check_points<S: Subject + 'static>(self: Rc<Self>, mut subject: S) -> Option<S> {
         while let Some(point) = self.next() {
             let tried = point.clone();
@@ -83,9 +83,9 @@ impl Results {
         }
         let reached: usize = kinds.values().flatten().sum();
         println!("{} points, {reached} reached, of {} kinds", tried.len(), kinds.len());
-        // A node's disk operations vary with timing, so it may never reach a chosen crash point.
-        // Require two thirds of the points to be reached, or just one in a small sample, where most
-        // can be missed by chance.
+        // Disk operations vary with timing, so some crash points are never reached. Require two
+        // thirds to be reached. With fewer than 30 points, that would be flaky, so require only
+        // one.
         let reached_min = if tried.len() < 30 { 1 } else { tried.len() * 2 / 3 };
         assert!(reached >= reached_min, "too few points were reached");
     }

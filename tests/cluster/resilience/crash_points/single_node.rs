@@ -13,12 +13,12 @@ use super::traces::{Traces, borrow_environment};
 use crate::support::{Setup, Shim, TestCluster, wait_until};
 
 const NODE: u64 = 1;
-/// The smallest valid log size makes snapshots frequent. Election timeouts can be short, because there is only one
-/// voter.
+/// `snapshot_log_bytes` is at its minimum, so that snapshots are frequent. Election timeouts can be
+/// short, because there is only one voter.
 const SETTINGS: &str = "snapshot_log_bytes = 65536
 raft = { heartbeat_ms = 20, election_min_ms = 60, election_max_ms = 90 }";
-/// Enough requests for a snapshot to truncate the Raft log, which keeps its newest 512 entries.
-/// Even if the two clients' requests are always batched in pairs, they produce 700 entries.
+/// The number of requests sent during setup. They produce at least 700 Raft log entries. A snapshot
+/// truncates the log only if the log has more than 512 entries.
 const BASELINE_REQUESTS: usize = 1400;
 /// Number of snapshots that the node builds while its steps are recorded.
 const SNAPSHOTS: usize = 2;
@@ -35,7 +35,7 @@ pub enum Scenario {
 }
 
 impl Scenario {
-    /// The name of the scenario in `CRASH_POINT`.
+    /// Returns the name that identifies this scenario in the `CRASH_POINT` environment variable.
     pub fn name(self) -> &'static str {
         match self {
             Scenario::First => "first",
@@ -65,7 +65,8 @@ pub struct SingleNode {
 }
 
 impl SingleNode {
-    /// Creates the baseline by starting a node, sending it requests, and killing it.
+    /// Starts a node, sends it requests, and kills it. Saves its data directory as the starting
+    /// state for [`Scenario::Running`].
     pub async fn start(shim: Rc<Shim>) -> Self {
         let setup = Setup { nodes: 1, ..Setup::with(SETTINGS) };
         let mut cluster = TestCluster::start_as(setup).await;
@@ -79,14 +80,16 @@ impl SingleNode {
         Self { shim, cluster, data, traces, baseline: (before, histories) }
     }
 
-    /// Runs a scenario without a crash, and returns its steps.
+    /// Runs a scenario without a crash, and returns the labels of the node's disk operations
+    /// ("steps").
     pub async fn record_steps(&mut self, scenario: Scenario) -> Vec<String> {
         let (status, _) = self.run_once(scenario, SNAPSHOTS, None).await;
         assert!(!was_killed(status), "{status}");
         self.traces.steps()
     }
 
-    /// Runs the node until it crashes at `point`, or stops it with SIGTERM when the scenario is complete.
+    /// Runs the scenario until the node crashes at `point`. If the scenario ends first, stops the
+    /// node with SIGTERM.
     async fn run_once(
         &mut self,
         scenario: Scenario,
@@ -124,8 +127,8 @@ impl Subject for SingleNode {
     async fn check(&mut self, point: &Point) -> bool {
         let scenario = Scenario::from_point(point);
         let log_start = self.cluster.log(NODE).len();
-        // Build one more snapshot than in the recorded run. The number of disk operations varies
-        // between runs, so a longer run is more likely to reach the crash point.
+        // Build one more snapshot than `record_steps` did. The number of disk operations varies
+        // between runs, and a longer run is more likely to reach the crash point.
         let (status, mut histories) = self.run_once(scenario, SNAPSHOTS + 1, Some(point)).await;
         let was_reached = was_killed(status);
         self.traces.apply_loss(point.loss);
@@ -140,8 +143,8 @@ impl Subject for SingleNode {
     }
 }
 
-/// Runs both clients until they have received `requests` responses and the node has built
-/// `snapshots` snapshots. Stops early if the node exits.
+/// Runs both clients until they have received `requests` responses in total and the node has built
+/// `snapshots` new snapshots. Stops early if the node exits.
 async fn run_load(
     cluster: &mut TestCluster,
     histories: &mut Histories,

@@ -47,7 +47,7 @@ struct record {
   uint64_t parent;  // The inode of the directory that contains the name.
   uint64_t other;   // RENAMED: the new parent's inode. REMOVED, ADDED: 1 for a directory.
   uint64_t offset;  // DATA: the offset of the old bytes. SYNC: the number of records covered.
-  uint64_t size;    // DATA: the file's old size. REMOVED: the number of the hard link.
+  uint64_t size;    // DATA: the file's old size. REMOVED: the hard link's name in CRASH_UNDO.
   uint64_t name_bytes;
   uint64_t data_bytes;
 };
@@ -106,8 +106,8 @@ __attribute__((constructor)) static void set_up(void) {
   root_bytes = strlen(root);
 }
 
-// Acquires the lock and counts a step. If the step is the crash point, either crashes now (BEFORE)
-// or returns DURING or AFTER. Otherwise returns NEVER.
+// Acquires the lock and counts a step. Returns when to crash: DURING or AFTER this step, or NEVER
+// if the step is not the crash point. For BEFORE, this function kills the process itself.
 static enum when begin_step(const char *call, const char *path) {
   char label[PATH_MAX + 32];
   size_t bytes = snprintf(label, sizeof label, "%s ", call);
@@ -145,7 +145,8 @@ static long read_link(const char *link, char *target) {
   return bytes;
 }
 
-// Returns the path relative to the watched directory, or NULL for a path outside it or an info log.
+// Returns the path relative to the watched directory. Returns NULL for paths outside that
+// directory, and for RocksDB's info logs.
 static const char *watched_path(const char *absolute) {
   if (!root_bytes || strncmp(absolute, root, root_bytes) || absolute[root_bytes] != '/') return 0;
   const char *path = absolute + root_bytes;
@@ -174,8 +175,7 @@ static const char *watched_path_of(int file, char *absolute) {
   char link[64];
   snprintf(link, sizeof link, "/proc/self/fd/%d", file);
   if (!root_bytes || read_link(link, absolute) < 0) return 0;
-  // Ignore unlinked files, which /proc marks with " (deleted)", because they cannot affect
-  // recovery.
+  // Ignore unlinked files, because they cannot affect recovery. /proc marks them with " (deleted)".
   const char *deleted = strstr(absolute, " (deleted)");
   // Watch the root directory itself too, under the name ".", so that its syncs are recorded.
   if (!strcmp(absolute, root)) return ".";
@@ -368,8 +368,8 @@ static enum when begin_copy(int from, int64_t at, int to, int64_t offset, size_t
   enum when timing = begin_step("copy", path);
   record_old_bytes(to, offset < 0 ? syscall(SYS_lseek, to, 0, SEEK_CUR) : offset, *bytes);
   if (timing == DURING) *bytes /= 2;
-  // This function already returns NEVER if it began no step. So return -1 for a step that is not
-  // the crash point, which tells `end_copy` to release the lock.
+  // Return -1 to tell `end_copy` to release the lock without crashing. NEVER is reserved for
+  // unwatched files, for which no lock is taken.
   return timing == NEVER ? (enum when)-1 : timing;
 }
 
@@ -394,8 +394,8 @@ static int sync_file(const char *call, long number, int file) {
   const char *path = watched_path_of(file, absolute);
   if (!path) return syscall(number, file);
   enum when timing = begin_step(call, path);
-  // Note the journal's length before the sync starts. Only those changes count as durable, because
-  // the sync may miss writes that run concurrently with it.
+  // Only the changes that are already in the journal count as durable after this sync, because a
+  // sync may miss concurrent writes.
   struct record record = {.kind = SYNC, .offset = records};
   pthread_mutex_unlock(&lock);
   int failed = syscall(number, file);
@@ -492,8 +492,8 @@ int unlinkat(int at, const char *path, int flags) {
   char absolute[PATH_MAX];
   struct stat info;
   const char *name = watched_path_at(at, path, absolute);
-  // Do not count a call that is certain to fail, because the path is missing or has the wrong type.
-  // Some programs deliberately unlink a path to find out whether it is a directory.
+  // If the path is missing or has the wrong type, the call will fail, so it is not a step. Some
+  // programs deliberately unlink a path to find out whether it is a directory.
   if (!name || !stat_path(absolute, &info) || !(flags & AT_REMOVEDIR) != !S_ISDIR(info.st_mode))
     return syscall(SYS_unlinkat, at, path, flags);
   enum when timing = begin_step("remove", name);

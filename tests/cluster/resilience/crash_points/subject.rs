@@ -9,8 +9,8 @@ const SIGKILL: i32 = 9;
 
 /// A cluster in which one node can be crashed repeatedly.
 pub trait Subject {
-    /// Crashes a node at `point`, restarts it, and verifies its state. Returns whether the point was reached. If it was
-    /// not, the node exits normally and is still verified.
+    /// Crashes a node at `point`, restarts it, and verifies its state. Returns whether the node
+    /// crashed. A node that never reaches `point` exits normally, and is verified in the same way.
     async fn check(&mut self, point: &Point) -> bool;
 }
 

@@ -8,7 +8,8 @@ use super::point::{Loss, Point};
 use super::power;
 use crate::support::Shim;
 
-/// The files that the shim writes for one node. They are stored outside the node's data directory.
+/// The files in which `steps.c` records a node's disk operations. They are stored outside the
+/// node's data directory.
 pub struct Traces {
     data: PathBuf,
     steps: PathBuf,
@@ -16,10 +17,11 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// The traces of the node whose data directory is `data`.
+    /// Chooses paths for the trace files, next to the data directory `data`.
     pub fn new(data: &Path) -> Self {
         let parent = data.parent().expect("a data directory is in a directory");
-        // The shim compares canonical paths from the kernel with the configured path, so the two must be equal.
+        // The shim compares `data` with paths from the kernel. Those paths are canonical, so `data`
+        // must be too.
         let real = parent.canonicalize().expect("the directory exists");
         assert_eq!(real, parent, "TMPDIR must not contain symbolic links");
         Self { data: data.to_owned(), steps: parent.join("steps"), undo: parent.join("undo") }

@@ -10,10 +10,10 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-// How long the closing of each of a node's two databases is delayed.
+// The delay added each time a database closes. A node has two databases.
 #define CLOSE_DELAY_US 1000000
-// How long the process stays alive after its static destructors have run. This exceeds two close
-// delays, so both databases can finish closing in that time.
+// How long the process stays alive after its static destructors have run. This is more than twice
+// CLOSE_DELAY_US, so that both databases have time to close.
 #define EXIT_DELAY_US 3000000
 
 int fcntl64(int file, int command, ...) {

@@ -24,7 +24,7 @@ const TYPES = {
   ".txt": "text/plain",
 };
 
-/** Chromium logs this for every failed request. It is ignored, because tests cause such failures on purpose. */
+/** Matches Chromium's message for a failed request. Tests cause such failures on purpose, so they are ignored. */
 const NETWORK_ERROR = /^Failed to load resource: /;
 
 export async function startBrowser(context) {
@@ -71,7 +71,7 @@ export async function openPage(browser, endpoint, hash = "", options = {}) {
   return Object.assign(page, { violations });
 }
 
-/** Serves the page's files from the working tree with the node's headers, so that edits need no rebuild. */
+/** Serves the UI's files from the working tree, so that edits need no rebuild. The headers come from a real node. */
 async function serveFromDisk(context) {
   await context.route(/\/ui(\/|$|\?|#)/, async (route) => {
     const { origin, pathname } = new URL(route.request().url());

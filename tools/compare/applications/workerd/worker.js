@@ -45,8 +45,8 @@ export class RateLimiter {
       return makeResponse(429, { allowed: false, remaining: 0, resetTime, retryAfter });
     }
     window.count += 1;
-    // The write is not awaited: the runtime delays the response until it is on disk, and stores it
-    // together with the alarm.
+    // There is no need to await the write, because the runtime holds back the response until the
+    // write is on disk. Without an await, the write and the alarm below are committed together.
     this.storage.put(key, window);
     // Set the cleanup alarm once per window, so that later requests write only one key.
     if (isNew) this.storage.setAlarm(resetTime);

@@ -95,8 +95,8 @@ impl Fixture {
 
 type Cause = fn(&mut Fixture);
 
-/// Each case has a function that injects a fault, followed by the health finding that it must
-/// cause: the finding's kind, the affected node, and a part of the message.
+/// Each case is `(function that injects a fault, expected kind of finding, affected node, substring
+/// of the expected message)`.
 #[rustfmt::skip]
 const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.own.not_ready = Some("why".into()), NotReady, Some(1), "(why)"),
@@ -161,8 +161,7 @@ fn an_election_a_pending_first_backup_or_a_brief_witness_outage_raises_no_health
     let mut fixture = Fixture::healthy();
     fixture.cluster.view.leader = None;
     fixture.backups().newest_time = None;
-    // This node has failed to reach the witness. The witness's last cosignature is still recent, so
-    // no warning is expected.
+    // An unreachable witness must not cause a warning while its last cosignature is still recent.
     fixture.fail_witness(WitnessFailure::Unavailable);
     assert_eq!(fixture.kinds(), [""; 0]);
 }

@@ -36,7 +36,7 @@ async fn envoy_service_is_unavailable_without_a_leader_and_rejects_malformed_mes
         (grpc_frame(&RateLimitRequest::default()), "3"),
         (vec![0, 0, 0, 0, 1, 0xff], "13"),
     ];
-    // The requests run concurrently, because some wait for a leader until their deadline.
+    // Send the requests concurrently to save time, because some of them block until they time out.
     let responses = cases.map(|(body, status)| async move {
         (send_request(Method::POST, path, body).await, status)
     });
