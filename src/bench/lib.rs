@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_benchmark_ends_after_its_duration_or_request_count() {
+    fn the_duration_and_request_count_options_each_set_when_the_benchmark_ends() {
         let plan = |text| args(text).unwrap().to_plan();
         let usual = plan("");
         assert_eq!((usual.warm_up, usual.end), (WARM_UP, End::After(DURATION)));

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_chosen_by_their_weights() {
+    fn operations_are_chosen_in_proportion_to_their_weights() {
         let mix: Mix = "check=80,log=15,query=5".parse().unwrap();
         let mut rng = StdRng::seed_from_u64(1);
         let mut counts = [0_i32; 3];

@@ -82,7 +82,7 @@ mod tests {
     const DENIED: &str = r#"{"allowed":false,"remaining":0,"resetTime":9,"retryAfter":45}"#;
 
     #[test]
-    fn valid_responses_are_classified_as_succeeded_denied_or_unavailable() {
+    fn status_200_counts_as_succeeded_429_as_denied_and_503_as_unavailable() {
         for (operation, status, body, expected) in [
             (Check, 200, ALLOWED, Completion::Succeeded),
             (Check, 429, DENIED, Completion::Denied),

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_object_needs_a_binding_and_either_a_name_or_an_id() {
+    fn the_binding_option_requires_exactly_one_of_the_object_and_object_id_options() {
         assert_eq!(path("").unwrap(), "/log/batch");
         assert_eq!(path("--binding B --object a/b").unwrap(), "/do/B/name/a%2Fb/log/batch");
         assert_eq!(path("--binding B --object-id 00ff").unwrap(), "/do/B/id/00ff/log/batch");

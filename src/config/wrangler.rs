@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn wrangler_bindings_are_read_for_the_top_level_and_an_environment() {
+    fn selecting_a_wrangler_environment_returns_its_bindings_instead_of_the_top_level_ones() {
         let top = pairs([
             ("RATE_LIMITER", "wix-gamma-integration-RateLimiter"),
             ("AUDIT_LOGGER", "wix-gamma-integration-AuditLogger"),
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ratelimits_section_adds_a_default_binding_only_for_a_class_without_a_binding() {
+    fn a_wrangler_ratelimits_section_adds_the_default_rate_limiter_binding_only_if_none_exists() {
         // Both files already bind `RateLimiter` and `AuditLogger`, so adding `RATELIMITS` must not
         // change their bindings.
         for text in [own(MIGRATIONS), EXAMPLE.to_owned()] {

@@ -247,7 +247,7 @@ async fn routes_reject_unknown_repeated_empty_and_undecodable_query_parameters()
 }
 
 #[tokio::test]
-async fn all_routes_except_check_reset_healthz_and_readyz_reject_unknown_query_parameters() {
+async fn unknown_query_parameters_are_rejected_except_on_the_check_reset_and_health_probe_routes() {
     with_api(async |api| {
         for (route, _) in documented_routes() {
             if ["/check", "/reset", "/healthz", "/readyz"].contains(&route.path) {

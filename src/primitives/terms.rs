@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_override_is_validated_against_the_limit_it_modifies() {
+    fn an_override_is_rejected_if_it_names_an_unknown_limit_or_sets_an_inapplicable_option() {
         let limits = ["5/60s", "a=10/month,metered,alert=80%"].map(|text| text.parse().unwrap());
         let validate = |text| {
             let (key, change) = LimitChange::parse(text).unwrap();

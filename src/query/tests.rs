@@ -332,7 +332,7 @@ fn paging_returns_the_remaining_entries_if_some_expire_between_pages() {
 /// A recreated shard restarts its sequence numbers, so a cursor cannot rely on the sequence number
 /// alone.
 #[test]
-fn a_cursor_position_in_a_removed_shard_is_not_applied_to_a_new_shard_for_the_same_day() {
+fn paging_treats_all_entries_of_a_recreated_daily_shard_as_newer_than_the_cursor() {
     for (order, expected) in [(Order::Asc, 4 + 5), (Order::Desc, 5)] {
         let mut log = days(3, 5);
         let filter = Filter { order, ..Filter::default() };
@@ -539,7 +539,7 @@ fn a_search_for_a_rare_value_reads_far_fewer_rows_than_a_scan() {
 }
 
 #[test]
-fn a_changed_or_missing_value_filter_is_reported_as_corruption() {
+fn a_search_fails_with_a_corruption_error_if_a_stored_filter_row_is_altered_or_missing() {
     let log = orders();
     for (table, sequence) in
         [(Table::Filter, 256), (Table::Filter, SEGMENT_ENTRIES), (Table::OverflowFilter, 300)]

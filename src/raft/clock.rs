@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn wall_clocks_are_used_only_if_a_majority_agrees() {
+    fn a_wall_clock_time_is_accepted_only_if_a_majority_of_nodes_report_a_similar_time() {
         let members =
             Members::all_voters(&(1..=3).map(|id| (id, NodeAddress::default())).collect());
         let majority_time = |own_ms, peers_ms: &[u64]| {

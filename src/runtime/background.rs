@@ -107,7 +107,7 @@ mod tests {
     /// This case occurs in production: a node that is catching up applies large batches outside the
     /// Tokio runtime.
     #[test]
-    fn run_in_place_works_on_a_thread_without_a_runtime() {
+    fn blocking_work_runs_and_returns_its_result_on_a_thread_without_a_tokio_runtime() {
         assert_eq!(run_and_join("test", || run_in_place(|| 7)), 7);
     }
 

@@ -128,7 +128,7 @@ mod tests {
     const SPAN: &str = "00f067aa0ba902b7";
 
     #[test]
-    fn a_valid_traceparent_header_is_parsed() {
+    fn a_valid_traceparent_header_yields_its_trace_id_span_id_and_sampled_flag() {
         for (value, sampled) in [
             (format!("00-{TRACE}-{SPAN}-01"), true),
             (format!("00-{TRACE}-{SPAN}-00"), false),

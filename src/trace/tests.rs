@@ -163,7 +163,7 @@ async fn a_request_span_and_its_children_reach_the_collector() {
 }
 
 #[tokio::test]
-async fn sampling_follows_the_parent_span_or_else_the_configured_ratio() {
+async fn root_spans_are_sampled_at_the_configured_ratio_and_child_spans_only_if_their_parent_is() {
     let with_ratio = |ratio| start(export("http://127.0.0.1:1".into(), ratio)).unwrap();
     let parent = |flags: &str| {
         let value = format!("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}");
@@ -243,7 +243,7 @@ async fn only_retryable_span_export_failures_are_retried() {
 }
 
 #[tokio::test]
-async fn the_span_exporter_honours_retry_after() {
+async fn the_span_exporter_sends_nothing_until_the_retry_after_delay_has_passed() {
     let busy = |retry_after| (StatusCode::SERVICE_UNAVAILABLE, retry_after, "");
     let (collector, url) = collector(&[busy("1"), busy("300"), busy("300")]).await;
     let (tracer, exporter) = start(export(url, 1.0)).unwrap();

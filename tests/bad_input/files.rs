@@ -171,7 +171,7 @@ fn read_snapshots(dir: &Path, context: &str) -> io::Result<()> {
 }
 
 #[test]
-fn corrupt_files_are_rejected_or_return_the_original_data() {
+fn reading_corrupt_storage_files_never_returns_altered_data() {
     let (mut rejected, mut read) = (0, 0);
     for (number, mut random) in random_generators(DIRECTORIES).enumerate() {
         let (dir, context) = corrupt_copy(&mut random);

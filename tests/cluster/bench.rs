@@ -30,7 +30,7 @@ fn number(summary: &Value, pointer: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bench_summary_accounts_for_every_request() {
+async fn bench_summary_reports_the_exact_numbers_of_requests_responses_and_denials() {
     let cluster = TestCluster::start().await;
 
     // Ten identifiers with a limit of 50 each allow 500 of the 2,000 requests, so 1,500 must be

@@ -44,7 +44,7 @@ async fn run_ok(cluster: &TestCluster, arguments: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn check_reset_log_query_and_export_commands_work_against_a_cluster() {
+async fn client_commands_apply_each_check_once_and_return_logged_entries_unaltered() {
     let dir = tempfile::tempdir().expect("a directory");
     let cluster = TestCluster::start().await;
     limits::check_counts_once_and_reports_the_decision_in_its_exit_code(&cluster).await;
@@ -81,7 +81,7 @@ async fn rejections_by_the_cluster_are_reported(cluster: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_fail_over_to_a_reachable_node_or_list_the_error_of_each_node() {
+async fn commands_skip_an_unreachable_node_and_list_the_error_of_each_node_if_all_fail() {
     let mut cluster = TestCluster::start().await;
     let leader = cluster.leader().await;
     cluster.kill(leader);
@@ -120,7 +120,7 @@ async fn commands_fail_over_to_a_reachable_node_or_list_the_error_of_each_node()
 }
 
 #[tokio::test]
-async fn shell_completions_and_man_pages_cover_the_commands() {
+async fn cli_generates_bash_and_zsh_completions_and_man_pages_for_its_subcommands() {
     for (shell, word) in [("bash", "complete -F _tallykeep"), ("zsh", "#compdef tallykeep")] {
         let stdout = run(&["completions", shell]).succeeds().await;
         assert!(stdout.contains(word) && stdout.contains("--idempotency-key"), "{stdout}");

@@ -129,7 +129,7 @@ async fn object_inspection_returns_the_stored_contents() {
     let objects = list["objects"].as_array().expect("objects");
     let unnamed = objects.iter().find(|object| object["id"] == json!(secret)).expect("listed");
     assert_eq!((&unnamed["name"], &unnamed["keys"]), (&Value::Null, &json!(3)));
-    // The size is 64 bytes per key plus the lengths of the identifiers.
+    // The size is 64 bytes per key plus the UTF-8 bytes of the identifiers.
     assert_eq!((&unnamed["bytes"], &unnamed["alarmTime"]), (&json!(3 * 64 + 4), &Value::Null));
     let (mut keys, mut cursor) = (Vec::new(), String::new());
     for node in api.ids() {
@@ -315,7 +315,7 @@ async fn refund_is_visible_to_the_next_check_on_every_node() {
 }
 
 #[tokio::test]
-async fn objects_command_lists_and_inspects_objects() {
+async fn objects_command_lists_objects_by_prefix_and_prints_the_stored_rows_of_one_object() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     for number in 0..5 {

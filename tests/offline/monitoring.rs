@@ -75,7 +75,7 @@ fn every_alert_is_tested_and_documented() {
 }
 
 #[test]
-fn every_health_finding_has_an_alert_test_and_a_runbook() {
+fn every_kind_of_health_problem_appears_in_the_alert_rule_tests_and_has_a_runbook() {
     let tests = read("cluster/prometheus/rules_test.yml");
     let page = read("docs/operations/alerts.md").to_lowercase();
     for kind in FindingKind::ALL {

@@ -34,7 +34,7 @@ fn systemd_unit_runs_only_tallykeep_and_the_shell() {
 }
 
 #[test]
-fn systemd_sandbox_allows_access_to_directories_and_process_metrics() {
+fn systemd_unit_omits_sandbox_options_that_block_data_directories_and_process_metrics() {
     assert_ne!(setting("ProtectSystem"), Some("strict"));
     for name in ["ProcSubset", "PrivateTmp", "DynamicUser"] {
         assert_eq!(setting(name), None, "{name}");

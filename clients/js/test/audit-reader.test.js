@@ -14,7 +14,7 @@ const textOf = (stream) => new Response(stream).text();
 
 const queryEntries = async (client, filter) => (await client.query(filter)).entries;
 
-test("queries and exports apply every filter, and queries are paginated", async (t) => {
+test("audit queries and exports return only the entries that match every filter", async (t) => {
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   const common = { type: "login", action: "failed", userId: "alice", ip: "1.2.3.4" };
   const others = ["type", "action", "userId", "ip"].map((member) => ({ ...common, [member]: "other" }));
@@ -59,7 +59,7 @@ test("queries and exports apply every filter, and queries are paginated", async 
   );
 });
 
-test("a query filter accepts several values and matches fields in details", async (t) => {
+test("a query filtered by a list of types and a details field returns only entries matching both", async (t) => {
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   for (const type of ["a", "b", "c"]) {
     for (const id of [1, 2])
@@ -150,7 +150,7 @@ test("a query is retried on the next node if a large response is truncated or st
   }
 });
 
-test("query and export reject an error response or an invalid response", async (t) => {
+test("query and export throw a TallykeepError on a 403 and on an HTML error page", async (t) => {
   const createClient = async (handler) => new Client({ endpoints: [(await startFakeNode(t, handler)).endpoint] });
   const forbidden = await createClient((_, response) => problem(response, 403, "scope_missing"));
   const foreign = await createClient((_, response) => response.writeHead(404).end(`<h1 class="${"a".repeat(1_000)}`));

@@ -211,7 +211,7 @@ test("logInBackground resends a timed-out batch with the same idempotency key an
   assert.deepEqual(output.lines(), []);
 });
 
-test("undelivered audit entries are printed on queue overflow, after five minutes, or if a flush fails", async (t) => {
+test("the client prints an audit entry to the console when it gives up on delivering it", async (t) => {
   const output = captureConsole(t);
   const advance = stopClock(t);
   const client = new Client({ endpoints: [await deadEndpoint()] });

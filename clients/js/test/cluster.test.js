@@ -13,7 +13,7 @@ const check = (identifier, requests, windowMs = 3_600_000) => post({ identifier,
 
 const cluster = await installCluster(test, 3);
 
-test("Durable Object stubs send checks to the correct object in a real cluster", async (t) => {
+test("Durable Object stubs with the same object id share one rate limit count in a real cluster", async (t) => {
   // The client derives object ids from `scriptName`. These nodes derive them from the cluster's name, "tallykeep", so
   // the two names must match.
   const env = durableObjects({ url: cluster.url, scriptName: "tallykeep", timeoutMs: 30_000 });

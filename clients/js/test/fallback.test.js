@@ -53,7 +53,7 @@ const CAUSES = {
 };
 
 for (const [cause, respond] of Object.entries(CAUSES)) {
-  test(`after ${cause}, checks are limited locally, allowed or denied, as the fallback option specifies`, async (t) => {
+  test(`after ${cause}, checks are limited locally unless the fallback option is "allow" or "deny"`, async (t) => {
     captureErrors(t);
     const { endpoint } = await startFakeNode(t, respond);
     const check = (type) => ({ identifier: "a", type, limits: LIMIT });

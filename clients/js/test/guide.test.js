@@ -36,7 +36,7 @@ async function rateLimited(env, clientIp, response) {
   return response;
 }
 
-test("code samples written for Durable Objects run unchanged", async (t) => {
+test("unmodified Durable Objects Guide samples enforce limits and log entries on tallykeep", async (t) => {
   const cluster = await installCluster(t);
   const env = { ...process.env, ...durableObjects({ url: cluster.url }) };
 

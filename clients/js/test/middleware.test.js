@@ -38,7 +38,7 @@ async function assertLimited(get) {
   assert.ok(Number(denied.headers.get("retry-after")) >= 1);
 }
 
-test("the Express middleware limits requests per IP address or per custom identifier", async (t) => {
+test("the Express middleware limits requests per IP address unless it is given an identifier", async (t) => {
   const client = new Client({ url: cluster.url });
   const app = express();
   app.get("/ip", expressLimit({ client, type: "ip", limits: LIMIT }), (_, response) => response.send("hello"));
@@ -164,7 +164,7 @@ for (const [name, start] of Object.entries(servers)) {
     for (const plan of ["free", "gold"]) await assertLimited(() => get(plan));
   });
 
-  test(`${name}: during an outage, requests are allowed or denied according to the fallback option`, async (t) => {
+  test(`${name}: in an outage, fallback "local" enforces the limit, "allow" returns 200, "deny" 429`, async (t) => {
     captureErrors(t);
     const endpoints = [await deadEndpoint()];
     for (const [fallback, statuses] of [
@@ -225,7 +225,7 @@ for (const [name, start] of Object.entries(servers)) {
     }
   });
 
-  test(`${name}: a middleware removes an earlier middleware's rate limit headers if they would be misleading`, async (t) => {
+  test(`${name}: a middleware with no quota to report removes an earlier one's rate limit headers`, async (t) => {
     captureErrors(t);
     const client = new Client({ url: cluster.url });
     const endpoints = [await deadEndpoint()];
@@ -281,7 +281,7 @@ for (const [name, start] of Object.entries(servers)) {
     }
   });
 
-  test(`${name}: standardHeaders adds the headers of the IETF draft`, async (t) => {
+  test(`${name}: the standardHeaders option adds the RateLimit and RateLimit-Policy headers`, async (t) => {
     const client = new Client({ url: cluster.url });
     const limits = [LIMIT, { requests: 9, windowMs: 3_600_000, name: "hour" }];
     const get = await start(t, { client, type: "api", limits, identifier: () => name, standardHeaders: "draft-12" });

@@ -15,7 +15,7 @@ test("durableObjects returns only RATE_LIMITER and AUDIT_LOGGER by default", () 
   );
 });
 
-test("object ids depend on the binding's script and class", () => {
+test("one object name yields different ids in bindings with a different script or class", () => {
   const { LIMITS, LOG, RATE_LIMITER } = durableObjects({
     ...VALID,
     scriptName: "gate",

@@ -113,7 +113,7 @@ test("an exceeded soft limit allows the request and reports wouldDeny", async ()
   assert.match(headers.RateLimit, /^"new";a=8;w=\d+$/);
 });
 
-test("checkAll and the reservation methods send the expected paths and bodies", async (t) => {
+test("checkAll posts to /check/batch, reserve to /reserve/batch, and commit to /settle/batch", async (t) => {
   const results = [{ status: 200, ...ALLOWED }];
   const node = await startFakeNode(t, ({ url }, response) => {
     const held = { ...HELD, results: [{ status: 200, ...ALLOWED, ...HELD }] };

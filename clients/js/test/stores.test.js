@@ -334,7 +334,7 @@ test("third-party rate limiting libraries can count, refund and reset requests t
 const LIMIT = { limit: 2, windowMs: 60_000 };
 
 for (const [name, start] of Object.entries(servers)) {
-  test(`${name}: during an outage, requests are allowed or denied according to the fallback option`, async (t) => {
+  test(`${name}: in an outage, fallback "local" enforces the limit, "allow" returns 200, "deny" 429`, async (t) => {
     captureErrors(t);
     const endpoints = [await deadEndpoint()];
     for (const [fallback, expected] of [

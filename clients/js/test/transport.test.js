@@ -158,7 +158,7 @@ test("a body over 2 MiB is rejected and not sent, and its stream is cancelled", 
   assert.equal(node.requests.length, 1);
 });
 
-test("a call with a stalled request body fails at the deadline or on abort", async (t) => {
+test("a call whose request body stalls throws a timeout error and sends nothing to the node", async (t) => {
   const node = await startFakeNode(t, allow);
   const stub = createStub([node.endpoint], { timeoutMs: 200 });
   let cancelled = 0;
@@ -441,7 +441,7 @@ test("a large response to a POST is returned in full", async (t) => {
   assert.equal(await response.text(), long);
 });
 
-test("an endless response is abandoned at a size limit", async (t) => {
+test("the client stops reading an endless response and retries the request", async (t) => {
   const endless = await startFakeNode(t, (_, response) => {
     const writeMore = () => {
       while (!response.destroyed && response.write("x".repeat(2 ** 20)));

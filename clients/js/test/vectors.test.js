@@ -64,7 +64,7 @@ test("the client escapes control characters in identifiers, and shortens long id
   }
 });
 
-test("invalid or oversized fields of an audit entry are escaped, converted or truncated when it is stored", async (t) => {
+test("audit entries with invalid fields are stored with the replacement values in vectors.json", async (t) => {
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   const { cases } = vectors.stored_entries;
   const results = await Promise.all(cases.map(({ sent }) => client.logInBackground(sent)));
@@ -90,7 +90,7 @@ test("networkOf maps IPv6 addresses to their /64 network, and IPv4 addresses to 
   }
 });
 
-test("a Retry-After header is parsed as seconds or a date, and ignored if it is invalid", () => {
+test("retryAfterMs converts both seconds and dates in Retry-After to a delay in milliseconds", () => {
   const { now_ms, cases } = vectors.retry_after;
   for (const { header, wait_ms } of cases) assert.equal(retryAfterMs(header, now_ms) ?? null, wait_ms, header);
 });

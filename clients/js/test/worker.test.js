@@ -236,7 +236,7 @@ test("all requests to a Worker share the same local counts until the outage ends
   );
 });
 
-test("checkRateLimit and logAudit also work with native Durable Objects", async (t) => {
+test("checkRateLimit and logAudit return the decisions and entry ids of native Durable Objects", async (t) => {
   const source = `
     import { checkRateLimit, logAudit } from "tallykeep-client";
     // Minimal Durable Object classes, without /log/batch or JSON error bodies.

@@ -76,7 +76,7 @@ def test_check_without_a_limit_requires_a_type() -> None:
             encode_check("i", "login", requests, window_ms)
 
 
-def test_a_check_may_have_several_limits_and_a_cost() -> None:
+def test_check_request_contains_every_given_limit_and_the_cost() -> None:
     limits = [Limit(5, 1), Limit(9, 1, algorithm="token-bucket", burst=2, name="tokens")]
     assert encode_check("i", None, None, None, limits, {"tokens": 1800}) == {
         "identifier": "i",
@@ -141,7 +141,7 @@ def test_refund_request_contains_identifier_type_amount_and_time() -> None:
             _api.refund("i", None, amount, None, None)  # type: ignore[arg-type]
 
 
-def test_idempotency_key_is_validated_and_sent_in_quotes() -> None:
+def test_valid_idempotency_key_is_sent_in_quotes_and_an_invalid_one_raises_value_error() -> None:
     request = _api.reset("i", None, None, "order-17,a;b")
     assert request.key == '"order-17,a;b"'
     for key in ("", " ", 'a"', "a\\", "é", "a\n"):
@@ -304,7 +304,7 @@ def test_check_all_sends_an_atomic_batch_and_parses_each_result() -> None:
             parse_decision(make_response({**denied, "results": malformed}, 429))
 
 
-def test_reservation_can_contain_one_or_several_checks() -> None:
+def test_reserve_request_has_a_checks_list_only_for_a_reservation_with_several_checks() -> None:
     single = _api.reserve(make_check("i", "llm", cost={"tokens": 4000}), 30_000, "charge")
     several = _api.reserve([make_check("i", "llm"), make_check("o", "org")], 30_000, "charge")
     request = _api.reserve_batch(ignore_policies, [single, several], None)
@@ -465,7 +465,7 @@ def test_each_check_of_a_batch_has_its_own_result() -> None:
     assert isinstance(read(make_response({"results": [{"status": 200}] * 4}))[0], ProtocolError)
 
 
-def test_log_and_reset_responses_are_parsed_and_validated() -> None:
+def test_log_and_reset_responses_that_lack_a_required_field_cause_a_protocol_error() -> None:
     log = _api.log_batch([b"{}", b"{}"], None)
     logged, other = log.read(
         make_response({"results": [{"status": 200, "id": "x"}, {"status": 200}]})

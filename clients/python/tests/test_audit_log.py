@@ -224,7 +224,9 @@ def test_full_audit_queue_rejects_entries_until_it_drains(
         assert audit.log("t", "d").result(30) == "d"
 
 
-def test_entry_future_can_be_awaited_but_not_cancelled(nodes: Nodes) -> None:
+def test_future_returned_by_log_resolves_to_the_entry_id_and_cannot_be_cancelled(
+    nodes: Nodes,
+) -> None:
     (node,) = nodes(accept_entries)
     with open_audit_log(node.endpoint) as audit:
 

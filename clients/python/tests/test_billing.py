@@ -73,7 +73,7 @@ def url(cluster: InstalledCluster) -> str:
     return cluster.create_token("check", "billing", options=["--connection-string"])
 
 
-def test_grants_charges_and_refunds_are_reflected_in_balances_and_usage(
+def test_credit_balance_rises_with_a_grant_and_falls_with_usage_above_the_allowance(
     connect: Connect, cluster: InstalledCluster, url: str
 ) -> None:
     client, plan, name = connect(url, timeout_s=30), unique_name(), "a b+&\n"

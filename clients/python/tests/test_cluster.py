@@ -192,7 +192,7 @@ def test_audit_entry_with_an_empty_long_or_malformed_user_id_is_found_by_that_id
         assert json.loads(b"".join(parts))["id"] == id
 
 
-def test_query_paginates_in_both_orders_and_applies_filters(
+def test_paginated_query_returns_each_matching_entry_once_in_the_requested_order(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     client, type = connect(cluster.url), unique_name()
@@ -211,7 +211,9 @@ def test_query_paginates_in_both_orders_and_applies_filters(
     assert len(client.query(type=type, action="a0").entries) == 4
 
 
-def test_exports_are_complete_in_every_format(connect: Connect, cluster: InstalledCluster) -> None:
+def test_json_ndjson_and_csv_exports_contain_every_matching_audit_entry(
+    connect: Connect, cluster: InstalledCluster
+) -> None:
     client, type = connect(cluster.url), unique_name()
     ids = [client.log(type, "=a", details={"n": index, "s": 'a,"b'}) for index in range(5)]
 
@@ -257,7 +259,7 @@ def test_rejected_query_or_export_raises_request_error(
     assert expect_rejection(lambda: export(start_time_ms=2, end_time_ms=1))[0] == 400
 
 
-def test_idempotency_key_deduplicates_separate_calls(
+def test_two_checks_with_the_same_idempotency_key_are_counted_once(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     client, name = connect(cluster.url), unique_name()
@@ -399,7 +401,9 @@ def test_client_keeps_rate_limiting_and_buffering_entries_during_quorum_loss(
         assert [entry.id for entry in page.entries] == ids
 
 
-def test_clients_keep_working_after_every_node_is_replaced(cluster: InstalledCluster) -> None:
+def test_checks_from_existing_clients_are_still_counted_after_every_node_is_replaced(
+    cluster: InstalledCluster,
+) -> None:
     name, url = unique_name(), cluster.url
     del cluster.url  # Clear the cached URL, so that later tests get the new nodes' addresses.
     with ExitStack() as stack:

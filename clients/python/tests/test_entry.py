@@ -46,14 +46,16 @@ def test_entry_fields_are_serialized_unchanged() -> None:
         ({(1, 2): {3}}, {"(1, 2)": [3]}),
     ],
 )
-def test_values_that_json_cannot_represent_are_converted(value: Any, expected: Any) -> None:
+def test_nan_and_bytes_in_entry_details_are_serialized_as_strings_and_sets_as_lists(
+    value: Any, expected: Any
+) -> None:
     assert round_trip({"value": value, "other": "ü"})["details"] == {
         "value": expected,
         "other": "ü",
     }
 
 
-def test_unserializable_value_does_not_affect_other_details() -> None:
+def test_unserializable_detail_becomes_a_placeholder_and_other_details_are_kept() -> None:
     class Broken:
         def __repr__(self) -> str:
             raise RuntimeError

@@ -94,7 +94,7 @@ def test_checks_and_reservations_share_one_local_counter_during_an_outage(
 
 
 @pytest.mark.parametrize("fallback", ["local", "allow", "deny"])
-def test_fallback_does_not_hide_invalid_requests_or_authentication_errors(
+def test_invalid_check_and_401_response_raise_request_error_even_during_an_outage(
     connect: Connect, nodes: Nodes, fallback: str
 ) -> None:
     (node,) = nodes(FAULTS["overloaded"])
@@ -337,7 +337,7 @@ def test_local_fallback_counts_an_atomic_batch_entirely_or_not_at_all(connect: C
 
 
 @pytest.mark.parametrize("algorithm", ["fixed-window", "token-bucket"])
-def test_commit_release_and_reset_adjust_the_local_fallback_counter(
+def test_commit_and_release_during_an_outage_free_the_unused_reserved_tokens(
     connect: Connect, clock: list[int], algorithm: Any
 ) -> None:
     client = connect([dead_endpoint()], timeout_s=60)

@@ -108,7 +108,7 @@ def test_parent_connection_stays_open_after_forked_children_exit(
     assert (len(node.requests), node.connection_count) == (4, 3)
 
 
-def test_client_works_after_a_fork_while_other_threads_are_calling(
+def test_child_forked_while_other_threads_use_the_client_can_check_limits_and_log_entries(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     # Four threads call the client continuously, so that each fork is likely to happen while a lock
@@ -255,7 +255,9 @@ def test_discovered_cluster_nodes_are_remembered_across_forks_and_event_loops(
     assert len(member.requests) == 2
 
 
-def test_forked_child_cannot_use_the_event_loop_of_its_parent(nodes: Nodes, tmp_path: Path) -> None:
+def test_async_client_raises_if_a_forked_child_reuses_the_event_loop_of_its_parent(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     program = """
     import asyncio, pytest
     client, loop = AsyncClient(sys.argv[1:]), asyncio.new_event_loop()

@@ -67,7 +67,7 @@ def limiter(request: pytest.FixtureRequest, cluster: InstalledCluster) -> Iterat
         yield limiter
 
 
-def test_fixed_window_limiter_of_the_limits_package_counts_denies_and_clears_hits(
+def test_fixed_window_limiter_denies_hits_above_the_limit_until_its_count_is_cleared(
     limiter: Any,
 ) -> None:
     limit, user = parse("10 per 2 hours"), unique_name()
@@ -137,7 +137,7 @@ def test_limits_storage_health_check_fails_during_an_outage(cluster: InstalledCl
 
 
 @pytest.mark.parametrize(("fallback", "allowed_count"), [("local", 3), ("allow", 10), ("deny", 0)])
-def test_limits_storage_allows_or_denies_hits_during_an_outage_according_to_the_fallback_option(
+def test_storage_limits_hits_locally_during_an_outage_unless_fallback_is_allow_or_deny(
     fallback: str, allowed_count: int
 ) -> None:
     storage = Storage(dead_endpoint().replace("http", "tallykeep"), fallback=fallback)

@@ -312,7 +312,7 @@ TEXT = {"call_type": "atext_completion", "messages": None}
         ({"call_type": "pass_through_endpoint"}, 100),
     ],
 )
-def test_token_estimate_covers_the_prompt_and_the_maximum_output(
+def test_token_estimate_is_at_least_the_prompt_tokens_plus_the_maximum_output_tokens(
     arguments: dict[str, Any], tokens: int
 ) -> None:
     assert estimate_max_tokens({**CALL, **arguments}) in range(tokens, tokens + 40)

@@ -28,7 +28,9 @@ def assert_exact(decisions: list[Decision]) -> None:
     )
 
 
-def test_concurrent_checks_from_tasks_are_counted_exactly(cluster: InstalledCluster) -> None:
+def test_concurrent_checks_from_async_tasks_are_allowed_exactly_up_to_the_limit(
+    cluster: InstalledCluster,
+) -> None:
     async def run() -> None:
         async with AsyncClient(cluster.url, timeout_s=60) as client:
             for _ in range(ROUNDS):
@@ -42,7 +44,9 @@ def test_concurrent_checks_from_tasks_are_counted_exactly(cluster: InstalledClus
     asyncio.run(run())
 
 
-def test_concurrent_checks_from_threads_are_counted_exactly(cluster: InstalledCluster) -> None:
+def test_concurrent_checks_from_threads_are_allowed_exactly_up_to_the_limit(
+    cluster: InstalledCluster,
+) -> None:
     with Client(cluster.url, timeout_s=60) as client, ThreadPoolExecutor(1_000) as threads:
         for _ in range(ROUNDS):
             name = uuid.uuid4().hex

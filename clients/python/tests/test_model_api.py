@@ -157,7 +157,7 @@ def select_amounts(period: dict[str, Any]) -> dict[str, Any]:
     return {name: period[name] for name in names if name in period}
 
 
-def test_subscription_lifecycle_is_billed_exactly_despite_a_killed_leader(
+def test_subscriber_is_billed_for_exactly_the_tokens_used_even_if_the_leader_is_killed(
     api: httpx2.Client, cluster: InstalledCluster, stop: Stop, directory: Path
 ) -> None:
     tokens = json.loads(cluster.run("tokens", "list", "--json"))["tokens"]

@@ -197,7 +197,9 @@ def test_recipes_deny_logins_and_spending_during_an_outage(load: Load) -> None:
     assert not load("prices", dead).buy("acme", tokens=1).allowed
 
 
-def test_limits_per_ipv6_prefix_restrict_an_attacker_who_uses_many_addresses(load: Load) -> None:
+def test_requests_from_many_ipv6_addresses_are_denied_once_their_prefix_reaches_its_limit(
+    load: Load,
+) -> None:
     networks = load("networks")
 
     def count_allowed(addresses: list[str | None]) -> int:

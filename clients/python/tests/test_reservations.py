@@ -354,7 +354,7 @@ def test_leaving_the_with_block_during_an_outage_retries_the_commit_later_instea
     assert set(list_settled(node)) == {("a", "commit", 5)}
 
 
-def test_reservations_are_still_committed_or_released_after_ctrl_c(
+def test_ctrl_c_during_a_client_call_leaves_no_reservation_open(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     program = """

@@ -99,7 +99,9 @@ def allow_as_leader(reply: Reply, request: ReceivedRequest) -> None:
     reply.json(200, {"results": results}, {"Tallykeep-Leader": "true"})
 
 
-def test_client_prefers_the_leader_once_it_is_known(connect: Connect, nodes: Nodes) -> None:
+def test_client_sends_checks_to_the_leader_once_a_response_identifies_it(
+    connect: Connect, nodes: Nodes
+) -> None:
     members = nodes(allow, allow_as_leader, allow)
     client = connect([node.endpoint for node in members])
     assert [client.check("a", **LIMIT) for _ in range(10)] == [ALLOWED_DECISION] * 10
@@ -526,7 +528,7 @@ def test_closed_client_rejects_further_calls() -> None:
             client.check("a", requests=1, window_ms=1)
 
 
-def test_number_of_requests_in_flight_is_bounded(nodes: Nodes) -> None:
+def test_client_queues_calls_once_the_maximum_number_of_requests_is_in_flight(nodes: Nodes) -> None:
     unblock = threading.Event()
 
     def slow(reply: Reply, request: ReceivedRequest) -> None:
@@ -573,7 +575,7 @@ def test_concurrent_checks_from_many_threads_are_batched(nodes: Nodes) -> None:
     assert len(node.requests) < 100
 
 
-def test_non_tallykeep_server_raises_protocol_error_instead_of_falling_back(
+def test_check_raises_protocol_error_if_the_endpoint_is_not_a_tallykeep_server(
     connect: Connect, nodes: Nodes
 ) -> None:
     pages = [(200, b"<h1>hello</h1>"), (404, b"<h1>no</h1>")]

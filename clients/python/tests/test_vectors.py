@@ -79,7 +79,7 @@ def test_identifiers_are_escaped_and_shortened_only_if_invalid_or_too_long(case:
 
 
 @cases("stored_entries")
-def test_invalid_audit_entry_fields_are_escaped_converted_or_truncated_when_stored(
+def test_invalid_audit_entry_fields_are_stored_in_the_sanitized_form_listed_in_vectors_json(
     connect: Connect, cluster: InstalledCluster, case: Any
 ) -> None:
     client = connect(cluster.url, timeout_s=30)

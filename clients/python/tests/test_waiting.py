@@ -131,7 +131,9 @@ print(turns)
 """
 
 
-def test_processes_share_a_token_bucket_evenly(cluster: InstalledCluster) -> None:
+def test_every_process_waiting_on_a_shared_token_bucket_gets_some_of_its_tokens(
+    cluster: InstalledCluster,
+) -> None:
     is_long = bool(os.environ.get("LONG_TESTS"))
     duration_s, name = 30 if is_long else 4, unique_name()
     with ExitStack() as stack:

@@ -125,7 +125,7 @@ mod tests {
     use crate::Order;
 
     #[test]
-    fn final_bytes_distinguish_complete_from_truncated_exports() {
+    fn export_counts_as_complete_only_if_it_ends_with_the_terminator_of_its_format() {
         let csv = Format::Csv { escape: true };
         for (format, complete, truncated) in [
             (Format::Json, &br#"{"entries":[],"count":0}"#[..], &br#"{"entries":[{"count":0}"#[..]),

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_token_has_no_id() {
+    fn parsing_the_id_of_a_malformed_token_returns_none() {
         for text in ["", "tk_", "tk_a", "xx_a_b", "TK_a_b"] {
             assert_eq!(parse_token_id(text), None, "{text}");
         }

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_origin_must_be_well_formed_and_use_shard_0_only_for_the_ledger() {
+    fn parsing_rejects_a_malformed_checkpoint_origin() {
         let day = Origin::parse("prod/5f1c/2026-12-21/7").unwrap();
         assert_eq!(day.ledger_origin().to_string(), "prod/5f1c/ledger/0");
         assert!(day.is_node(&Origin::node_name("prod", 3)) && !day.is_node("prod/nodes.example"));

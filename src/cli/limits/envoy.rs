@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn envoy_import_creates_a_policy_for_each_limit_and_leaf_descriptor() {
+    fn envoy_import_converts_nested_descriptors_into_policies_named_by_their_path() {
         let text = "
 domain: edge
 descriptors:

@@ -58,7 +58,7 @@ fn value<'a>(file: &'a mut Value, name: &str) -> &'a mut Value {
 }
 
 #[test]
-fn settings_are_validated_against_their_documented_bounds() {
+fn a_setting_outside_its_documented_bounds_is_rejected() {
     let mut checked = 0;
     for (name, setting) in Schema::root().descendants("", true) {
         let of_size: fn(u64) -> Value = match setting.kind() {

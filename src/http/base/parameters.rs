@@ -428,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn export_parameters_are_parsed_as_form_encoded() {
+    fn plus_signs_and_percent_escapes_in_export_parameters_are_decoded() {
         let text = "format=csv&csvEscape=none&csvBom=true&startTime=1&endTime=2&order=asc\
                     &type=a+b&action=c%2Bd&userId=%C3%A9&ip=::1";
         let ExportParameters { format, filter } = parse_export(text).unwrap();

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_id_is_visible_only_while_its_request_is_handled() {
+    async fn the_current_request_id_is_set_only_within_the_scope_of_its_request() {
         assert!(current().is_none());
         let text = || current().map(|id| id.as_str().to_owned());
         let inner = from_header_values(&[b"inner"]).scope(async { text() });

@@ -199,7 +199,7 @@ async fn a_draining_server_still_serves_the_next_request_on_an_idle_connection()
 }
 
 #[tokio::test]
-async fn a_request_that_races_with_shutdown_sees_a_clean_close() {
+async fn a_request_sent_after_shutdown_closed_the_connection_gets_eof_instead_of_a_tcp_reset() {
     let running = start(10, LONG).await;
     let mut client = served_client(&running).await;
     running.stop.send(DRAIN_TIMEOUT_MIN).unwrap();
@@ -215,7 +215,7 @@ async fn a_request_that_races_with_shutdown_sees_a_clean_close() {
 }
 
 #[tokio::test]
-async fn an_aborted_response_body_never_looks_complete() {
+async fn an_aborted_chunked_response_ends_without_the_terminating_chunk() {
     let running = start(10, LONG).await;
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(b"GET /broken HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
@@ -228,7 +228,7 @@ async fn an_aborted_response_body_never_looks_complete() {
 }
 
 #[tokio::test]
-async fn rejecting_a_request_with_an_unread_body_keeps_the_connection_or_announces_the_close() {
+async fn a_rejected_request_gets_a_connection_close_header_only_if_its_body_cannot_be_drained() {
     let running = start(10, LONG).await;
     for (path, status) in [("/nothing", "404 Not Found"), ("/now", "405 Method Not Allowed")] {
         let head = |headers: &str| format!("POST {path} HTTP/1.1\r\nhost: x\r\n{headers}\r\n");

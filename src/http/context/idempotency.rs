@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idempotency_key_is_scoped_to_its_target_and_fingerprints_the_url_and_body() {
+    fn reusing_an_idempotency_key_with_another_url_or_body_changes_the_request_fingerprint() {
         let one = Namespace::new("a-RateLimiter");
         let other = Namespace::new("b-RateLimiter");
         let root = |namespace: &Namespace, endpoint| Scope::Root(namespace.id(), endpoint);

@@ -109,7 +109,7 @@ mod tests {
     /// Value filters are Bloom filters that let queries skip entries, and they are stored on disk.
     /// If a later release set different bits for a value, its queries would miss existing entries.
     #[test]
-    fn value_filter_encoding_is_stable() {
+    fn search_filter_built_from_a_fixed_entry_encodes_to_the_recorded_bytes() {
         let body = r#"{"id":"a","details":{"a":[1e23,1e-7,5e-324,2.98023223876953125e-8],"s":"\u00e9\u007f\u001f\b\f\n\/\u2028","b":{"c":true}}}"#;
         let expected = "004010802000380008004aa02100000040100020000000600000001200010000\
             20200208008002000200019000000000000800009080408c01000010001000040001c84f4aef";

@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_scopes_list_their_names_and_detect_overlap() {
+    fn two_sets_of_token_scopes_intersect_only_if_they_share_a_scope() {
         assert_eq!(Scopes::ALL.names().collect::<Vec<_>>(), Scopes::NAMES);
         let some = Scopes::CHECK.union(Scopes::ADMIN);
         assert_eq!(some.names().collect::<Vec<_>>(), ["check", "admin"]);

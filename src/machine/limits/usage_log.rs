@@ -47,7 +47,7 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn usage_namespace_id_is_derived_from_its_name() {
+    fn hard_coded_usage_log_namespace_id_equals_the_id_computed_from_its_name() {
         assert_eq!(super::Namespace::new(super::NAME).id(), super::NAMESPACE);
     }
 }

@@ -47,7 +47,7 @@ proptest! {
 
     /// The replica asserts the invariants in `invariants.rs` after each batch.
     #[test]
-    fn random_batches_preserve_table_invariants(drafts in drafts(2 * TTL_MS)) {
+    fn state_machine_reloads_identically_from_its_tables_after_random_command_batches(drafts in drafts(2 * TTL_MS)) {
         let mut replica = Replica::new();
         let mut sender = Sender::default();
         for draft in &drafts {
@@ -101,7 +101,7 @@ proptest! {
     /// Moves the clock forward and back at random between batches. Then checks that a bounded number of ticks finishes
     /// all due work, so that a real leader would not tick forever.
     #[test]
-    fn clock_changes_preserve_table_invariants(
+    fn state_machine_reloads_identically_from_its_tables_after_random_clock_changes(
         drafts in drafts(1_000),
         moves in prop::collection::vec(prop::option::of(-300..300i64), 1..20),
         scale_ms in prop::sample::select(&[1i64, 100_000][..]),

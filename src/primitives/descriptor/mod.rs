@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_envoy_time_unit_is_derived_from_its_enum_value_its_name_or_the_window_of_a_limit() {
+    fn every_envoy_time_unit_round_trips_through_its_enum_number_and_through_a_limit() {
         for unit in Unit::ALL {
             assert_eq!(Unit::from_number(unit as i32), Some(unit));
             assert_eq!(Unit::from_limit(&unit.to_limit(7)), Some(unit));

@@ -149,7 +149,7 @@ mod tests {
     /// A query across daily shards needs to know on which day to resume. A cursor without a day
     /// must be rejected even if its checksum is valid.
     #[test]
-    fn a_cursor_for_a_query_across_daily_shards_must_contain_a_day() {
+    fn a_cursor_without_a_day_is_rejected_for_a_query_across_daily_shards() {
         let scope = Scope::Namespace(NamespaceId([1; 8]));
         let filter = Filter::default();
         let position = Position { day: None, shard: 1, boundary: 2 };

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_substring_is_found_only_in_decoded_string_values() {
+    fn substring_search_matches_unescaped_json_string_values_but_not_keys_or_numbers() {
         let body = r#"{"name":["\u0061b\n\"c\":",12],"x":{"y":"\ud83d\ude00\\"},"z":"end"}"#;
         for text in ["ab\n", "\"c\":", "😀\\", "en"] {
             assert!(contains_text(body, text), "{text}");

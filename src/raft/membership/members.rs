@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quorum_is_a_majority_of_each_set_of_voters() {
+    fn a_quorum_during_a_membership_change_needs_a_majority_of_both_old_and_new_voters() {
         let nodes = (1..=5).map(|id| (id, NodeAddress::default())).collect();
         let with = |voters: &[&[u64]]| Members {
             voters: voters.iter().map(|set| set.iter().copied().collect()).collect(),

@@ -123,7 +123,8 @@ mod tests {
 
     /// This is a regression test for a failure that the simulation found with seed 83826.
     #[tokio::test]
-    async fn a_stale_raft_log_is_reset_to_start_after_the_applied_state_or_snapshot() {
+    async fn a_stale_raft_log_is_reset_to_start_after_the_newer_of_the_applied_state_and_the_snapshot()
+     {
         for logged in STALE {
             for (applied, covered) in [(COMMITTED.len(), 1), (1, COMMITTED.len())] {
                 let dir = tempfile::tempdir().unwrap();

@@ -170,7 +170,7 @@ fn the_leader_finishes_a_pending_membership_change_before_it_updates_a_peer_addr
 
 /// `Supervisor::step` asserts the invariants itself, so this test only supplies random input.
 #[test]
-fn supervisor_invariants_hold_for_random_observations() {
+fn only_trusted_members_campaign_and_only_leaders_change_membership_in_random_cluster_states() {
     let mut node = Scenario::new();
     let mut rng = StdRng::seed_from_u64(1);
     let mut silences = 0;

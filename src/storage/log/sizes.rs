@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_size_totals_track_appends_truncations_and_purges() {
+    fn the_reported_log_size_grows_with_appends_and_shrinks_with_truncations_and_purges() {
         let mut sizes = SizeIndex::new(1, 1, 0);
         assert_eq!((sizes.bytes_from_index(0), sizes.bytes_from_index(9)), (0, 0));
         for index in 1..=1000 {

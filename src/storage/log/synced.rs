@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_lost_synced_writes_is_corrupt() {
+    fn a_log_with_fewer_writes_than_were_synced_is_reported_as_corrupt() {
         let dir = tempfile::TempDir::new().unwrap();
         let synced = SyncMarker::open(dir.path(), 3).unwrap();
         synced.record_synced(7).unwrap();

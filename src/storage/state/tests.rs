@@ -149,7 +149,7 @@ fn a_flipped_bit_in_a_manifest_record_type_is_reported_as_corruption() {
 }
 
 #[test]
-fn state_reverts_to_the_last_flush_after_a_crash_but_not_after_a_close() {
+fn unflushed_state_is_lost_in_a_crash_but_survives_a_clean_close() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     assert_eq!(state.position(), StatePosition::default());
@@ -180,7 +180,7 @@ fn state_reverts_to_the_last_flush_after_a_crash_but_not_after_a_close() {
 }
 
 #[test]
-fn a_corrupt_pointer_to_the_active_state_directory_causes_no_data_loss() {
+fn opening_the_state_store_fails_if_the_pointer_to_its_active_directory_is_corrupt() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     commit(&state, 1);
@@ -205,7 +205,7 @@ fn a_corrupt_pointer_to_the_active_state_directory_causes_no_data_loss() {
 }
 
 #[test]
-fn an_automatic_flush_persists_all_tables_consistently() {
+fn an_automatic_flush_persists_all_tables_up_to_the_same_log_index() {
     let dir = TempDir::new().unwrap();
     let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
     let state = StateStore::open(dir.path(), options).unwrap();
@@ -293,7 +293,7 @@ fn small_writes_to_every_table_do_not_trigger_a_flush() {
 }
 
 #[test]
-fn forward_and_reverse_scans_respect_key_order_bounds_and_limits() {
+fn forward_and_reverse_scans_return_the_keys_in_range_in_order_up_to_the_limit() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
     let rows = ["b", "d", "a", "c", "e"].map(|key| put(Table::Index, key, ""));

@@ -12,7 +12,7 @@ fn entries(page: &Value) -> &Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn query_cursor_is_valid_on_every_node() {
+async fn query_cursor_from_one_node_returns_the_next_page_on_any_other_node() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     let empty = api.post(1, "/query", "{}").await;

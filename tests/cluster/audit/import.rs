@@ -101,7 +101,7 @@ fn generate_history(count: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn import_validates_and_merges_multiple_files_together() {
+async fn import_of_multiple_files_fails_on_an_invalid_row_and_stores_duplicate_entries_once() {
     let dir = tempfile::tempdir().expect("a directory");
     let cluster = TestCluster::start_single().await;
     let at_ms = days_ago_ms(2) / DAY_MS * DAY_MS;

@@ -192,7 +192,7 @@ async fn retried_batch_replays_only_its_successful_items(api: &Api) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idempotency_key_store_enforces_its_configured_retention_and_capacity() {
+async fn idempotency_keys_expire_and_a_batch_that_exceeds_the_key_capacity_is_rejected() {
     let setup = Setup::with("idempotency = { retention = \"1s\", responses_max = 3 }");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..setup }).await;
     let api = cluster.api();

@@ -176,7 +176,7 @@ async fn policy_takes_effect_on_every_node_immediately() {
 }
 
 #[tokio::test]
-async fn policies_can_be_managed_over_http_and_with_the_cli() {
+async fn stored_policy_is_returned_by_the_http_api_and_the_cli_until_it_is_deleted() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let list = api.get(1, PATH).await;

@@ -155,7 +155,7 @@ async fn invalid_plans_and_per_customer_settings_are_rejected_without_effect() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn update_that_omits_a_billing_setting_keeps_it_or_requires_confirmation() {
+async fn update_keeps_an_omitted_billing_start_date_and_needs_confirmation_to_drop_a_plan_limit() {
     let cluster = TestCluster::start_single().await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     let metered = "images=9/year,metered tokens=0/year,metered,alert-remaining=0";

@@ -205,7 +205,7 @@ async fn usage_beyond_an_exhausted_soft_limit_is_metered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policy_from_the_configuration_file_can_be_metered() {
+async fn usage_is_recorded_for_a_metered_policy_defined_in_the_configuration_file() {
     let policy = "policies = [{ type = \"api\", limits = [\"calls=5/month,metered\"] }]";
     let cluster = TestCluster::start_as(Setup::single(policy)).await;
     charge(cluster.api(), "a", 1).await;

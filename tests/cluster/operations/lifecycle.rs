@@ -130,7 +130,7 @@ async fn node_exits_cleanly_when_files_close_slowly() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_serves_without_permission_to_set_thread_priorities() {
+async fn node_serves_requests_even_if_it_is_not_permitted_to_set_thread_priorities() {
     let shim = Shim::compile("support/shims/no_priorities.c");
     let mut cluster = TestCluster::start_single().await;
     cluster.kill(1);
@@ -152,7 +152,7 @@ async fn node_without_tls_certificates_keeps_running_after_sighup() {
 /// `tallykeep dev` starts one node on fixed default ports, without a configuration. If those ports are in use on this
 /// machine, the test checks the error message instead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dev_command_starts_a_single_node_or_reports_a_port_conflict() {
+async fn dev_command_starts_a_single_node_if_its_default_ports_are_free() {
     let are_ports_free = is_free(7001) && is_free(7101);
     let mut dev = run(&["dev"]);
     if !are_ports_free {

@@ -209,7 +209,7 @@ async fn admin_operations_succeed_while_low_disk_space_blocks_client_writes() {
 /// The cluster's archive directory is `first`, but the node's configuration file is changed to
 /// `other`. The node must never archive to `other`, even while `first` is missing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_uses_the_cluster_archive_instead_of_its_local_configuration() {
+async fn leader_archives_to_the_directory_in_the_cluster_settings_not_the_one_in_its_config_file() {
     let dir = tempfile::tempdir().unwrap();
     let [first, other] = ["first", "other"].map(|name| dir.path().join(name));
     let line = |directory: &Path| format!("archive.url = \"file://{}\"", directory.display());

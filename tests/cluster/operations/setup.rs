@@ -688,7 +688,7 @@ async fn a_node_gets_a_certificate_for_its_new_address_and_renews_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connection_string_contains_dns_names_members_ca_and_token() {
+async fn connection_string_contains_the_dns_name_the_node_addresses_the_ca_and_the_token() {
     let (first, second) = (Host::new(), Host::new());
     first.start("init --dns-name tally.invalid").succeeds().await;
     second.start(&first.join_command("").await).succeeds().await;

@@ -86,7 +86,7 @@ async fn status_reports_faults_of_other_members_when_given_only_one_endpoint() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_wait_ready_reports_no_broken_peer_connection_after_a_restart() {
+async fn status_reports_no_unreachable_peer_after_waiting_for_a_restarted_node_to_be_ready() {
     let mut cluster = TestCluster::start_as(Setup::with(NO_RESERVE)).await;
     let api = cluster.api().clone();
     for (id, other) in [(1, 2), (2, 3), (3, 1)] {

@@ -215,7 +215,7 @@ async fn nodes_keep_corrupt_data_for_the_operator_when_a_majority_is_corrupt() {
 /// `recover` rebuilds a cluster from one node and discards the other nodes' data, so it must first
 /// verify that this node's data is intact.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recover_command_rejects_a_node_with_undetected_corruption() {
+async fn recover_command_rejects_a_node_whose_table_file_was_corrupted_while_it_was_stopped() {
     let mut cluster = start_with_entries(Setup { nodes: 1, ..Setup::default() }).await;
     cluster.terminate(1).await;
     flip_bit(&find_largest_file(&cluster.data(1).join("state"), ".sst"));
@@ -539,7 +539,7 @@ async fn replace_with_empty_cluster(cluster: &mut TestCluster) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn salvage_uses_the_snapshot_if_the_state_is_corrupt() {
+async fn salvage_exports_entries_from_the_snapshot_if_the_state_database_is_corrupt() {
     let mut cluster =
         start_with_entries(Setup { nodes: 1, ..Setup::with("snapshot_log_bytes = 65536") }).await;
     let api = cluster.api().clone();

@@ -64,7 +64,7 @@ async fn log_without_node_3(cluster: &mut TestCluster) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incomplete_or_mixed_data_directory_is_rejected_without_data_loss() {
+async fn node_refuses_to_start_unless_its_data_directory_is_complete_and_its_own() {
     let mut cluster = TestCluster::start().await;
     let mut ids = vec![log(&cluster, 1, "first").await];
     for (damage, message) in [
@@ -94,7 +94,7 @@ async fn incomplete_or_mixed_data_directory_is_rejected_without_data_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_directory_in_a_newer_format_is_not_treated_as_corrupt() {
+async fn node_refuses_to_start_on_data_in_a_newer_format_and_does_not_quarantine_it() {
     let mut cluster = TestCluster::start().await;
     let ids = [log(&cluster, 1, "first").await];
     cluster.terminate(2).await;

@@ -17,7 +17,7 @@ use crate::support::{Api, Load, Response, Setup, TestCluster, test_seed, wait_un
 /// While a majority of the nodes are low on disk space, the cluster rejects audit entries but still
 /// serves checks and reads. Once space is freed, it accepts entries again without a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn logging_is_rejected_on_low_disk_space_and_resumes_when_space_is_freed() {
+async fn audit_log_writes_get_507_on_low_disk_space_and_resume_when_space_is_freed() {
     let (ballast, margin_bytes, free) = Ballast::prepare();
     let reserve = free - margin_bytes;
     let setup = Setup::with(&format!("storage = {{ disk_reserve_bytes = {reserve} }}"));

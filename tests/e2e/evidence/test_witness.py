@@ -71,7 +71,7 @@ def wait_for_outcome(cluster: Cluster, outcome: str) -> None:
     wait_for(outcome, lambda: any(metric in get(f"{node}/metrics").content for node in nodes))
 
 
-def test_witness_detects_rollback_of_all_three_disks(
+def test_witness_reports_a_conflict_after_all_nodes_are_rolled_back_to_older_data(
     witness: Witness, cluster: Cluster, tmp_path: Path
 ) -> None:
     node = cluster.endpoints[0]

@@ -52,7 +52,9 @@ def test_every_command_in_the_kubernetes_guide_succeeds(sandbox: Sandbox, tmp_pa
     assert page.not_run == ONLY_MENTIONED
 
 
-def test_kubernetes_guide_never_waits_for_pod_deletion(tmp_path: Path) -> None:
+def test_kubernetes_guide_passes_wait_false_to_every_command_that_deletes_a_pod(
+    tmp_path: Path,
+) -> None:
     """A waiting `kubectl delete` can hang, because the pod is recreated with the same name."""
     commands = "\n".join(Page("docs/operations/kubernetes.md", tmp_path).commands)
     deletions = re.findall(r"kubectl delete .*\bpod.*", commands)

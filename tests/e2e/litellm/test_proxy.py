@@ -234,7 +234,7 @@ def test_disconnecting_from_a_stream_frees_its_concurrency_slot(
     ],
     ids=lambda value: str(value)[:50],
 )
-def test_request_arguments_cannot_bypass_the_token_estimate(
+def test_request_that_could_exceed_the_token_budget_through_any_argument_gets_422(
     caller: Caller, provider: Provider, route: str, extra: Json
 ) -> None:
     path, body = request(route)
@@ -363,7 +363,7 @@ def test_call_to_two_models_is_charged_for_the_successful_model_if_the_other_fai
     ],
     ids=str,
 )
-def test_embedding_image_and_other_routes_are_charged_their_usage(
+def test_non_chat_calls_such_as_embeddings_are_charged_their_token_usage(
     caller: Caller, path: str, body: Json
 ) -> None:
     assert caller.post(path, body) == 200

@@ -103,7 +103,7 @@ def test_responses_conform_to_the_openapi_document(
     assert described <= tried, described - tried
 
 
-def test_check_enforces_the_documented_maximum_identifier_length_and_window_duration(
+def test_check_returns_400_if_the_identifier_or_window_exceeds_its_documented_maximum(
     cluster: Cluster, document: Any
 ) -> None:
     check = document["components"]["schemas"]["Check"]["properties"]

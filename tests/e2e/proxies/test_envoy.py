@@ -36,7 +36,7 @@ def channel(setup: Setup) -> Iterator[grpc.Channel]:
 
 
 @pytest.mark.usefixtures("unused_login")
-def test_descriptors_of_one_envoy_request_are_counted_atomically(
+def test_envoy_request_denied_by_one_limit_is_not_counted_against_its_other_limits(
     channel: grpc.Channel,
 ) -> None:
     should_rate_limit = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
@@ -62,7 +62,9 @@ def test_descriptors_of_one_envoy_request_are_counted_atomically(
     assert third.limit_remaining == 0
 
 
-def test_envoy_hits_addend_field_can_charge_read_or_refund_a_limit(channel: grpc.Channel) -> None:
+def test_remaining_limit_changes_by_the_amount_in_the_envoy_hits_addend_field(
+    channel: grpc.Channel,
+) -> None:
     should_rate_limit = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
 
     def remaining(cost: int | None, is_refund: bool = False, hits: int = 0) -> tuple[int, int]:

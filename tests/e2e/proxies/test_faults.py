@@ -165,7 +165,7 @@ def test_proxies_allow_exactly_the_limit_while_one_node_is_paused_or_killed(
             installed.run("status", "--wait-ready", "60s")
 
 
-def test_proxy_fails_open_or_closed_as_configured_while_all_nodes_are_down(
+def test_proxy_forwards_requests_during_a_cluster_outage_only_if_set_to_fail_open(
     proxies: dict[str, Proxy], installed: InstalledCluster, setup: Setup, client: Client
 ) -> None:
     def is_forwarded(proxy: Proxy) -> bool:

@@ -143,7 +143,7 @@ def test_zero_cost_check_of_a_new_identifier_is_denied_when_the_limiter_quota_is
             assert b"\ntallykeep_envoy_uncounted_total 1\n" in metrics.read()
 
 
-def test_unusual_envoy_descriptor_cannot_bypass_the_other_limits_of_its_request(
+def test_envoy_request_over_its_ip_limit_is_denied_whatever_other_descriptors_it_has(
     domain: Domain,
 ) -> None:
     domain.load(
@@ -198,7 +198,7 @@ def test_denied_envoy_request_gets_the_longest_retry_delay_of_its_exceeded_limit
     assert domain.check(second).overall_code == OK
 
 
-def test_kuadrant_descriptor_that_names_several_limits_is_checked_against_each(
+def test_kuadrant_descriptor_with_two_limits_is_denied_once_either_is_exhausted(
     domain: Domain,
 ) -> None:
     domain.policy("put", "D/limit.all__1a=1", "3/1h")
@@ -294,7 +294,7 @@ def test_limits_stay_enforced_during_policy_imports(domain: Domain) -> None:
         imports.result()
 
 
-def test_per_customer_limit_overrides_apply_to_envoy_descriptors(
+def test_envoy_requests_over_a_limit_are_allowed_if_a_customer_override_makes_it_soft(
     domain: Domain,
 ) -> None:
     domain.load(f"""{{key: path, {TWO_PER_HOUR}, descriptors: [{{key: user, {TWO_PER_HOUR}}}]}},
@@ -329,7 +329,7 @@ BUDGET = """- match: { prefix: "/" }
                                   apply_on_stream_done: true"""  # noqa: E501
 
 
-def test_envoy_enforces_token_budgets_for_unusual_header_values(
+def test_envoy_returns_429_over_budget_even_if_the_user_header_is_huge_or_not_ascii(
     installed: InstalledCluster, setup: Setup
 ) -> None:
     installed.run("policy", "put", "ai/user", "1000/1h")

@@ -204,7 +204,7 @@ test("the customer view shows a warning if the customer's reservations were rece
   await page.context().close();
 });
 
-test("the customer view explains whether open reservations or an exhausted allowance cause a denial", async () => {
+test("the customer view attributes a denial to open reservations only until the allowance is used up", async () => {
   const anchorTime = Math.floor(Date.now() / 1000 - 60) * 1000;
   await put("video", { limits: [{ name: "clips", requests: 10, period: "year", anchorTime, metered: true }] });
   const customer = { type: "video", identifier: "oscorp" };
@@ -229,7 +229,7 @@ test("the customer view explains whether open reservations or an exhausted allow
   await page.context().close();
 });
 
-test("the customer view tracks prepaid credits as they are granted, revoked and refunded", async () => {
+test("the customer view shows the updated credit balance after a grant, a revocation and a refund", async () => {
   // Start the yearly billing period a minute ago, so that it cannot end during the test.
   const limit = { requests: 10, period: "year", anchorTime: Math.floor(Date.now() / 1000 - 60) * 1000, metered: true };
   const hourly = { name: "hourly", requests: 9, windowMs: 3_600_000 };

@@ -50,7 +50,7 @@ test("the overview shows requests, denials and latencies from the node's metrics
   await page.context().close();
 });
 
-test("the page computes rates and quantiles from metrics as Prometheus does", async () => {
+test("the metrics parser computes per-second rates and interpolated quantiles from two metric snapshots", async () => {
   const page = await openPage(browser, endpoint);
   const found = await page.evaluate(async () => {
     const { Snapshot } = await import("./ui/metrics.js");

@@ -101,7 +101,7 @@ test("every kind of limit is displayed as readable text and round-trips through 
   await page.context().close();
 });
 
-test("a policy is created, changed and deleted, and a conflicting edit is rejected", async () => {
+test("the policy editor creates, changes and deletes a policy, and rejects a conflicting edit", async () => {
   const page = await openPage(browser, endpoint, "#/policies");
   const limitsText = "2 per hourday: 1,000 per calendar day (Europe/Berlin time)";
   const softText = limitsText.replace("hour", "hour (soft)");

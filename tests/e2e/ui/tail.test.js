@@ -197,7 +197,7 @@ test("the live tail view reconnects after a 503 response", async () => {
   await page.context().close();
 });
 
-test("server-sent events are parsed correctly regardless of chunk boundaries", async () => {
+test("the event stream parser returns the same events however the stream is split into chunks", async () => {
   const page = await openPage(browser, endpoint);
   const found = await page.evaluate(async () => {
     const { readEvents } = await import("./ui/events.js");

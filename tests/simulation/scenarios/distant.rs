@@ -108,7 +108,7 @@ fn simulation_detects_planted_bug_that_counts_a_pipelined_check_twice() {
 }
 
 #[test]
-fn rate_limit_check_overtakes_queued_audit_batches() {
+fn rate_limit_check_is_answered_before_most_audit_batches_that_were_queued_earlier() {
     run_scenario_with(
         Planted::default(),
         |_| (),

@@ -317,7 +317,7 @@ fn no_node_is_ready_while_nothing_can_be_committed() {
 /// proportion to the time that the chunk took. A chunk that was delayed by a network stall must not cause a long pause
 /// after the network recovers.
 #[test]
-fn snapshot_transfer_resumes_promptly_after_network_stall() {
+fn follower_is_ready_within_5_seconds_after_the_network_stops_blocking_its_snapshot() {
     run_scenario(async |cluster: Cluster| {
         let [leader, follower, _] = cluster.roles().await;
         let proposer = leader.process().expect("the node is running").proposer.clone();
@@ -371,7 +371,7 @@ fn slow_disks_on_all_nodes_cause_no_election() {
 }
 
 #[test]
-fn default_settings_support_failover_and_restart_with_high_network_latency() {
+fn cluster_with_high_network_latency_fails_over_within_two_seconds_on_default_settings() {
     let add_latency = |network: &Network| {
         for (one, other) in [(1, 2), (1, 3), (2, 3)] {
             network.set_round_trip(one, other, ROUND_TRIP_MAX);

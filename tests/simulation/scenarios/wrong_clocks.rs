@@ -225,7 +225,7 @@ fn long_outage_pauses_data_expiry_until_an_operator_confirms_the_clock() {
 }
 
 #[test]
-fn cluster_started_in_1970_adopts_corrected_wall_clocks() {
+fn cluster_clock_that_starts_in_1970_moves_to_the_present_once_wall_clocks_are_corrected() {
     run_with_clock_offset(60_000 - START_MS.cast_signed(), async |cluster: Cluster| {
         cluster.set_clock_offsets(0);
         cluster.assert_offset(0).await;

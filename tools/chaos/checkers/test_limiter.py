@@ -33,44 +33,44 @@ class ValidHistories(unittest.TestCase):
     def assert_valid(self, calls, requests=3, window_ms=HOUR_MS):
         self.assertIsNone(violation(calls, Limiter(requests, window_ms)))
 
-    def test_empty_limiter_history_is_linearizable(self):
+    def test_checker_accepts_a_history_with_no_calls(self):
         self.assert_valid([])
 
-    def test_sequential_checks_are_linearizable(self):
+    def test_checker_accepts_sequential_checks_that_are_allowed_up_to_the_limit_then_denied(self):
         self.assert_valid(
             [check(i, i + 0.5, remaining) for i, remaining in enumerate([2, 1, 0, None, None])]
         )
 
-    def test_concurrent_checks_may_apply_in_any_order(self):
+    def test_checker_accepts_concurrent_checks_that_are_counted_out_of_sending_order(self):
         self.assert_valid([check(0, 9, None), check(1, 9, 0), check(2, 9, 2), check(3, 9, 1)])
 
-    def test_check_after_a_reset_may_open_a_new_window(self):
+    def test_checker_accepts_a_new_rate_limit_window_after_a_reset(self):
         self.assert_valid([check(0, 1, 2), reset(2, 3), check(4, 5, 2, START_MS + 4000)])
 
-    def test_concurrent_reset_may_apply_between_two_checks(self):
+    def test_checker_accepts_a_concurrent_reset_that_takes_effect_between_two_checks(self):
         self.assert_valid([reset(0, 9), check(1, 2, 2), check(3, 4, 2, START_MS + 3)])
 
-    def test_new_window_may_start_in_the_same_millisecond_as_a_reset(self):
+    def test_checker_accepts_a_window_that_starts_in_the_same_millisecond_as_a_reset(self):
         self.assert_valid([check(0, 9, 2), reset(0, 9), check(0, 9, 2)])
 
-    def test_failed_calls_do_not_affect_the_count(self):
+    def test_checker_accepts_a_history_in_which_failed_calls_leave_the_count_unchanged(self):
         self.assert_valid(
             [check(0, 1, 2), failed("check", 2, 3), failed("reset", 2, 3), check(4, 5, 1)]
         )
 
-    def test_check_with_an_unknown_outcome_may_be_applied(self):
+    def test_checker_accepts_a_count_that_includes_a_check_that_got_no_response(self):
         self.assert_valid([check(0, 1, 2), unknown("check", 2), check(3, 4, 0)])
 
-    def test_check_with_an_unknown_outcome_may_be_lost(self):
+    def test_checker_accepts_a_count_that_excludes_a_check_that_got_no_response(self):
         self.assert_valid([check(0, 1, 2), unknown("check", 2), check(3, 4, 1)])
 
-    def test_check_may_be_applied_after_its_client_timed_out(self):
+    def test_checker_accepts_a_check_that_is_counted_after_its_client_timed_out(self):
         self.assert_valid([unknown("check", 0, 1), check(2, 3, 2), check(4, 5, 0)])
 
-    def test_check_with_an_unknown_outcome_may_open_the_first_window(self):
+    def test_checker_accepts_a_first_window_opened_by_a_check_that_got_no_response(self):
         self.assert_valid([unknown("check", 0), check(1, 2, 1), check(3, 4, 0)])
 
-    def test_reset_with_an_unknown_outcome_may_be_applied_late(self):
+    def test_checker_accepts_an_unanswered_reset_that_takes_effect_after_a_later_check(self):
         self.assert_valid(
             [check(0, 1, 2), unknown("reset", 2), check(3, 4, 1), check(5, 6, 2, START_MS + 5)]
         )
@@ -85,12 +85,12 @@ class ValidHistories(unittest.TestCase):
         calls += [check(0.2, 0.3, 0, START_MS + 200, window_ms=200)]
         self.assert_valid(calls, requests=1, window_ms=200)
 
-    def test_check_with_an_unknown_outcome_may_open_the_next_window(self):
+    def test_checker_accepts_a_second_window_opened_by_a_check_that_got_no_response(self):
         calls = [check(0, 0.1, 0, window_ms=200), unknown("check", 0.2)]
         calls += [check(0.3, 0.4, None, START_MS + 250, window_ms=200)]
         self.assert_valid(calls, requests=1, window_ms=200)
 
-    def test_random_histories_of_a_correct_limiter_are_linearizable(self):
+    def test_checker_accepts_random_histories_of_a_correct_rate_limiter(self):
         for seed in range(300):
             requests = random.Random(seed).choice([1, 2, 5, 1000])
             calls = simulate_history(seed, requests)
@@ -103,7 +103,7 @@ class InvalidHistories(unittest.TestCase):
             message, violation(calls, Limiter(requests, window_ms)) or "no violation was reported"
         )
 
-    def test_admission_above_the_limit_is_detected(self):
+    def test_checker_detects_a_request_that_is_allowed_above_the_limit(self):
         self.assert_violation(
             [check(i, i + 0.5, remaining) for i, remaining in enumerate([2, 1, 0, 0])]
         )
@@ -117,10 +117,10 @@ class InvalidHistories(unittest.TestCase):
     def test_checker_detects_a_lost_counter_update(self):
         self.assert_violation([check(0, 1, 2), check(2, 3, 1), check(4, 5, 1)])
 
-    def test_count_increase_without_a_request_is_detected(self):
+    def test_checker_detects_a_count_that_increases_without_a_request(self):
         self.assert_violation([check(0, 1, 2), check(2, 3, 0)])
 
-    def test_check_applied_twice_is_detected(self):
+    def test_checker_detects_a_check_that_is_counted_twice(self):
         self.assert_violation(
             [
                 check(0, 1, 2),
@@ -132,41 +132,41 @@ class InvalidHistories(unittest.TestCase):
             requests=4,
         )
 
-    def test_denial_below_the_limit_is_detected(self):
+    def test_checker_detects_a_request_that_is_denied_below_the_limit(self):
         self.assert_violation([check(0, 1, 2), check(2, 3, None)])
 
-    def test_stale_denial_after_a_reset_is_detected(self):
+    def test_checker_detects_a_denial_of_the_first_request_after_a_reset(self):
         calls = [check(0, 1, 0), check(1.1, 1.2, None), reset(2, 3), check(4, 5, None, node=2)]
         self.assert_violation(calls, requests=1)
 
-    def test_stale_count_after_a_reset_is_detected(self):
+    def test_checker_detects_a_count_that_an_acknowledged_reset_did_not_clear(self):
         self.assert_violation([check(0, 1, 2), reset(2, 3), check(4, 5, 1)])
 
     def test_checker_detects_a_counter_reset_that_no_client_requested(self):
         self.assert_violation([check(0, 1, 2), check(2, 3, 2, START_MS + 2000)])
 
-    def test_check_that_was_counted_despite_an_error_response_is_detected(self):
+    def test_checker_detects_a_check_that_was_counted_despite_an_error_response(self):
         self.assert_violation([check(0, 1, 2), failed("check", 2, 3), check(4, 5, 0)])
 
-    def test_reset_that_took_effect_despite_an_error_response_is_detected(self):
+    def test_checker_detects_a_reset_that_took_effect_despite_an_error_response(self):
         self.assert_violation(
             [check(0, 1, 2), failed("reset", 2, 3), check(4, 5, 2, START_MS + 4000)]
         )
 
-    def test_checks_that_violate_real_time_order_are_detected(self):
+    def test_checker_detects_sequential_checks_that_are_counted_in_reverse_order(self):
         self.assert_violation([check(0, 1, 1), check(2, 3, 2)])
 
-    def test_backward_clock_step_is_detected(self):
+    def test_checker_detects_a_window_that_starts_earlier_than_the_previous_window(self):
         self.assert_violation([check(0, 1, 2), reset(2, 3), check(4, 5, 2, START_MS - 1)])
 
     def test_checker_detects_a_rate_limit_window_that_a_clock_jump_ends_early(self):
         self.assert_violation([check(0, 1, 0), check(2, 3, 0, START_MS + HOUR_MS)], requests=1)
 
-    def test_window_that_never_expires_is_detected(self):
+    def test_checker_detects_a_rate_limit_window_that_stays_open_past_its_end(self):
         calls = [check(0, 0.1, 0, window_ms=200), check(9, 9.1, None, window_ms=200)]
         self.assert_violation(calls, requests=1, window_ms=200, message="still open")
 
-    def test_overlapping_windows_are_detected(self):
+    def test_checker_detects_overlapping_rate_limit_windows(self):
         calls = [check(0, 0.1, 0, window_ms=200), check(0.2, 0.3, 0, START_MS + 199, window_ms=200)]
         self.assert_violation(calls, requests=1, window_ms=200)
 
@@ -186,7 +186,7 @@ class InvalidHistories(unittest.TestCase):
         self.assertGreater(tried, 150)
         self.assertEqual(detected, tried)
 
-    def test_linearizability_search_raises_undecided_at_its_state_limit(self):
+    def test_checker_raises_an_undecided_error_if_its_search_visits_too_many_states(self):
         original_max, limiter.STATES_MAX = limiter.STATES_MAX, 10
         self.addCleanup(setattr, limiter, "STATES_MAX", original_max)
         calls = [unknown("check", 0) for _ in range(30)] + [check(1, 2, 0)]

@@ -17,18 +17,18 @@ def check_liveness(node_2_calls, terms=1, healthy=(1, 2)):
 
 
 class Liveness(unittest.TestCase):
-    def test_short_write_pause_is_not_a_liveness_violation(self):
+    def test_checker_accepts_a_five_second_pause_in_writes_during_a_fault(self):
         self.assertEqual(check_liveness(calls(2, range(15, 50))), [])
 
-    def test_write_outage_lasting_the_whole_fault_is_a_liveness_violation(self):
+    def test_checker_detects_a_healthy_node_that_accepts_no_writes_throughout_a_fault(self):
         (found,) = check_liveness(calls(2, [*range(BEGAN), *range(ENDED + 1, 50)]))
         self.assertIn("node 2, of a healthy majority, accepted no write for 30.0 s", found)
 
-    def test_writes_that_stop_during_the_fault_are_detected(self):
+    def test_checker_detects_a_healthy_node_that_stops_accepting_writes_midway_in_a_fault(self):
         (found,) = check_liveness(calls(2, range(20)))
         self.assertIn("21.0 s", found)
 
-    def test_reads_and_failed_calls_do_not_count_as_writes(self):
+    def test_checker_detects_a_write_outage_if_a_node_has_only_reads_and_failed_writes(self):
         for other in (
             {"kind": "query"},
             {"outcome": Outcome.FAILED},
@@ -36,9 +36,9 @@ class Liveness(unittest.TestCase):
         ):
             self.assertEqual(len(check_liveness(calls(2, range(50), **other))), 1, other)
 
-    def test_election_storm_is_detected_even_if_writes_succeed(self):
+    def test_checker_detects_too_many_elections_even_if_writes_succeed(self):
         self.assertEqual(check_liveness(calls(2, range(50)), terms=TERMS_MAX), [])
         self.assertIn("119 terms", check_liveness(calls(2, range(50)), terms=119)[0])
 
-    def test_liveness_is_not_required_without_a_healthy_majority(self):
+    def test_checker_accepts_a_write_outage_if_no_majority_is_healthy(self):
         self.assertEqual(check_liveness([], terms=119, healthy=()), [])

@@ -11,7 +11,7 @@ def commit(outcome, client_id="a"):
 
 
 class Reservations(unittest.TestCase):
-    def test_retried_commit_counts_once(self):
+    def test_checker_expects_a_retried_commit_to_be_counted_exactly_once(self):
         calls = [
             commit(Outcome.UNKNOWN),
             commit(Outcome.DONE),
@@ -20,11 +20,11 @@ class Reservations(unittest.TestCase):
         ]
         self.assertEqual(expected(calls), {"k": (2, 2)})
 
-    def test_commit_with_an_unknown_outcome_may_count_zero_times_or_once(self):
+    def test_checker_expects_a_commit_with_an_unknown_outcome_to_be_counted_at_most_once(self):
         calls = [commit(Outcome.UNKNOWN), commit(Outcome.FAILED, "b")]
         self.assertEqual(expected(calls), {"k": (0, 1)})
 
-    def test_checker_detects_a_final_count_above_or_below_the_committed_amount(self):
+    def test_checker_detects_a_final_count_outside_the_range_that_the_commits_allow(self):
         self.assertIsNone(violation(2, 3, 2))
         self.assertIsNone(violation(2, 3, 3))
         self.assertIn("1 counted", violation(2, 3, 1))

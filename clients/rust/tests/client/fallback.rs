@@ -105,7 +105,7 @@ async fn checks_are_decided_locally_without_waiting_until_a_probe_finds_the_clus
 }
 
 #[tokio::test]
-async fn outage_does_not_hide_argument_or_authentication_errors() {
+async fn check_returns_argument_and_authentication_errors_even_during_an_outage() {
     let node = FakeNode::start(|request_index, _| match request_index {
         0 => problem(503, "no_leader", "retry-after: 3600\r\n"),
         _ => problem(401, "unauthenticated", ""),
@@ -121,7 +121,7 @@ async fn outage_does_not_hide_argument_or_authentication_errors() {
 }
 
 #[tokio::test]
-async fn checks_still_go_to_the_cluster_after_a_reservations_full_error() {
+async fn checks_are_still_sent_to_the_cluster_after_it_reports_having_no_room_for_reservations() {
     let node = FakeNode::start(|_, request| match request.path.as_str() {
         "/reserve/batch" => problem(507, "reservations_full", ""),
         _ => allow(),
@@ -191,7 +191,7 @@ async fn client_bills_an_expired_reservation_only_if_the_cluster_did_not_charge_
 }
 
 #[tokio::test]
-async fn commits_releases_and_resets_update_the_local_counts_during_an_outage() {
+async fn commits_releases_and_resets_free_locally_counted_capacity_during_an_outage() {
     let client = Client::new([dead_endpoint().await]).unwrap();
     let reserve = async || {
         client

@@ -144,7 +144,7 @@ async fn response_from_a_slow_node_is_accepted_after_the_request_was_hedged_to_o
 }
 
 #[tokio::test]
-async fn timeout_covers_the_entire_body_of_a_slow_response() {
+async fn check_times_out_if_the_response_body_is_still_arriving_at_the_deadline() {
     let trickling =
         node(|_, _| Reply::Chunked(&[" "; 2_000], Duration::from_millis(50), End::Complete)).await;
     let client = client(&[&trickling.endpoint], Duration::from_millis(300));
@@ -154,8 +154,7 @@ async fn timeout_covers_the_entire_body_of_a_slow_response() {
 }
 
 #[tokio::test]
-async fn refused_connection_fails_a_call_at_once_unless_it_settles_a_reservation_or_sets_wait_for_ready()
- {
+async fn refused_connections_fail_a_check_at_once_but_are_retried_for_commits_and_releases() {
     let (one, other) = (dead_endpoint().await, dead_endpoint().await);
     let fail_fast = client(&[&one, &other], Duration::from_secs(600));
     let call = tokio::time::timeout(LONG, fail_fast.check(Check::new("a", None).limits(LIMIT)));
@@ -614,7 +613,7 @@ async fn reading_an_interrupted_or_stalled_export_returns_an_error() {
 }
 
 #[tokio::test]
-async fn truncated_export_is_detected() {
+async fn reading_a_truncated_export_returns_an_error() {
     let without_length = "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{}\n";
     let cases = [
         (Reply::Complete(200, String::new(), "{}\n{".to_owned()), "unexpected end of data"),

@@ -63,7 +63,7 @@ fn release(id: &str) -> Value {
 }
 
 #[tokio::test]
-async fn reservation_commits_the_cost_passed_to_record_when_committed_or_dropped() {
+async fn reservation_commits_its_recorded_cost_unless_the_caller_gives_an_explicit_cost() {
     let named = || Cost::from([("a", 50), ("b", 60)]);
     let parts = vec![[("a", 1), ("c", 2)].into(), [("a", 3)].into()];
     for (reserved, recorded, committed, dropped) in [

@@ -88,7 +88,7 @@ fn cluster_with_theft() -> (Cluster, Cluster) {
 }
 
 #[test]
-fn the_verifier_prints_the_verdict_and_sets_the_exit_code() {
+fn verifier_exits_with_0_for_a_proven_log_1_for_a_forged_log_and_2_for_a_usage_error() {
     let (cluster, mut copy) = cluster_with_theft();
     copy.log(1, &["harmless"]);
     let dir = tempfile::tempdir().unwrap();
@@ -115,7 +115,7 @@ fn the_verifier_prints_the_verdict_and_sets_the_exit_code() {
 }
 
 #[test]
-fn a_log_rollback_is_detected_by_the_witness_or_by_comparison_with_an_earlier_export() {
+fn verifier_rejects_a_rolled_back_log_when_given_evidence_of_its_earlier_history() {
     let (cluster, mut copy) = cluster_with_theft();
     assert_rejected(
         verify_witnessed(&copy, &[copy.bundle(1, 0)]),
@@ -193,7 +193,7 @@ fn verifying_a_receipt_needs_the_full_log_if_its_checkpoint_is_not_in_the_ledger
 }
 
 #[test]
-fn witness_timestamps_expose_backdating_and_early_expiry() {
+fn verifier_rejects_backdating_and_early_expiry_that_witness_timestamps_prove() {
     // The operator leaves the ledger idle for five days, and then backdates an entry by five days.
     let (mut cluster, _) = cluster_with_theft();
     let old_ms = cluster.now_ms;
@@ -231,7 +231,7 @@ fn witness_timestamps_expose_backdating_and_early_expiry() {
 }
 
 #[test]
-fn setting_the_clock_back_does_not_allow_backdating_or_early_expiry() {
+fn verifier_rejects_backdating_and_early_expiry_after_the_cluster_clock_was_set_back() {
     let (mut cluster, _) = cluster_with_theft();
     let kept = cluster.bundle(0, 0);
     let now_ms = cluster.now_ms;
@@ -304,7 +304,7 @@ fn verifying_a_time_range_requires_the_audit_logs_as_well_as_the_ledger() {
 }
 
 #[test]
-fn a_legal_hold_cannot_be_bypassed_by_expiring_part_of_a_log_or_redacting_in_advance() {
+fn verifier_rejects_expiry_and_redaction_in_a_log_that_has_entries_under_legal_hold() {
     let (mut cluster, _) = cluster_with_theft();
     cluster.now_ms += 31 * DAY_MS;
     let mut planted = cluster.clone().with_new_witness();
@@ -345,7 +345,7 @@ fn early_expiry_is_tolerated_only_for_entries_before_the_verified_time_range() {
 }
 
 #[test]
-fn a_backdated_ledger_event_cannot_hide_entries_from_the_verified_time_range() {
+fn verifier_reports_a_missing_log_even_if_its_ledger_event_is_backdated() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
     cluster.now_ms += DAY_MS / 2;
@@ -358,7 +358,7 @@ fn a_backdated_ledger_event_cannot_hide_entries_from_the_verified_time_range() {
 }
 
 #[test]
-fn a_falsely_dated_ledger_event_does_not_justify_early_expiry_of_entries() {
+fn verifier_rejects_early_expiry_of_entries_whose_ledger_event_is_falsely_dated() {
     let expire_at_once = |mut cluster: Cluster, log, event: fn(Head) -> Event, kept: &[String]| {
         cluster.add(log, cluster.now_ms - 31 * DAY_MS, r#""type":"theft""#, None);
         cluster.head(log, event);
@@ -430,7 +430,7 @@ fn a_redaction_during_a_legal_hold_is_detected_from_the_ledger_alone() {
 }
 
 #[test]
-fn a_delayed_ledger_event_cannot_hide_entries_from_the_verified_time_range() {
+fn verifier_reports_a_missing_log_even_if_the_ledger_recorded_its_entries_days_late() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
     cluster.add(log, cluster.now_ms, r#""type":"theft""#, None);
@@ -447,7 +447,7 @@ fn a_delayed_ledger_event_cannot_hide_entries_from_the_verified_time_range() {
 }
 
 #[test]
-fn a_postdated_ledger_event_cannot_hide_entries_from_the_verified_time_range() {
+fn verifier_reports_missing_entries_even_if_their_ledger_event_is_future_dated() {
     let mut cluster = Cluster::new(10);
     let tenant = cluster.open("tenant", "a");
     cluster.log(tenant, &["first"]);
@@ -492,7 +492,7 @@ fn verification_rejects_an_empty_ledger() {
 }
 
 #[test]
-fn a_log_cannot_be_replaced_by_another_with_the_same_name() {
+fn verifier_rejects_a_log_presented_in_place_of_another_with_the_same_name() {
     let (mut cluster, _) = cluster_with_theft();
     let mut same_place = cluster.clone();
     cluster.now_ms += DAY_MS;

@@ -168,7 +168,7 @@ fn assert_rejected_or_same(policy: &str, file: &str, edited: impl Iterator<Item 
 }
 
 #[test]
-fn a_mutated_bundle_is_rejected_or_equivalent_to_the_original() {
+fn verifier_rejects_every_mutation_that_changes_the_meaning_of_a_bundle() {
     let cluster = cluster(10);
     for bundle in [cluster.bundle(1, 0), Cluster::new(10).bundle(0, 0)] {
         let mut edited = line_mutations(&bundle);
@@ -202,7 +202,7 @@ fn a_mutated_bundle_is_rejected_or_equivalent_to_the_original() {
 }
 
 #[test]
-fn a_mutated_receipt_is_rejected_or_equivalent_to_the_original() {
+fn verifier_rejects_every_mutation_that_changes_the_meaning_of_a_receipt() {
     let cluster = cluster(10);
     for index in [1, 4] {
         let proof = cluster.receipt(1, index);
@@ -221,7 +221,7 @@ fn a_mutated_receipt_is_rejected_or_equivalent_to_the_original() {
 /// The parser must either reject a mutated trust policy, or find exactly the keys and rules that a
 /// person would see in the file.
 #[test]
-fn a_mutated_trust_policy_cannot_contain_hidden_keys_or_rules() {
+fn parsing_a_mutated_trust_policy_yields_only_the_keys_and_rules_visible_in_its_text() {
     let policy = cluster(10).policy(true);
     let forger = cluster(20);
     let forged = forger.receipt(1, 1).to_text();

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn log_batches_are_limited_in_entry_count_and_bytes() {
+    async fn input_lines_are_split_into_batches_that_fit_the_entry_count_and_byte_limits() {
         let many = batches("{}\n".repeat(2 * BATCH_ITEMS_MAX + 1)).await;
         let lengths: Vec<_> = many.iter().map(Vec::len).collect();
         assert_eq!(lengths, [BATCH_ITEMS_MAX, BATCH_ITEMS_MAX, 1]);

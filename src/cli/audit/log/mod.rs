@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_command_accepts_either_one_entry_or_a_batch_file() {
+    fn the_log_command_rejects_incomplete_conflicting_and_malformed_arguments() {
         let read = |words: &[&str]| Command::try_parse_from([&["log"], words].concat());
         let entry = ["--type", "t", "--action", "a"];
         assert!(read(&entry).is_ok());

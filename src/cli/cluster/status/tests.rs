@@ -159,7 +159,7 @@ fn status_names_the_node_that_the_quorum_depends_on_when_a_peer_link_is_broken()
 }
 
 #[test]
-fn status_detects_a_broken_peer_link_when_only_one_node_responds() {
+fn status_reports_a_broken_link_between_two_peers_of_the_only_queried_node() {
     let mut probes = healthy(3);
     probes.truncate(1);
     node_seen_by(&mut probes, 2, 1).reaches = Some(vec![1, 3]);
@@ -171,7 +171,7 @@ fn status_detects_a_broken_peer_link_when_only_one_node_responds() {
 }
 
 #[test]
-fn status_merges_the_health_findings_of_all_nodes() {
+fn status_prints_a_warning_once_even_if_several_nodes_report_it() {
     let mut probes = healthy(3);
     for observer in 1..=3 {
         report(&mut probes, observer, FindingKind::QuotaNear, None, "near");

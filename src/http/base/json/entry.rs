@@ -373,7 +373,7 @@ mod tests {
         /// - A query for the original `userId` or `ip` matches the stored value.
         /// - Importing the exported entry leaves it unchanged.
         #[test]
-        fn arbitrary_entry_values_can_be_logged_queried_and_imported(
+        fn any_json_value_in_an_audit_entry_is_accepted_by_the_log_query_and_import_parsers(
             [user_id, _] in json(),
             [ip, _] in json(),
             [details, _] in json(),

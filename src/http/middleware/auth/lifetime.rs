@@ -112,14 +112,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_abortable_body_keeps_its_trailers() {
+    async fn wrapping_a_response_body_to_make_it_abortable_preserves_its_http_trailers() {
         let body = Body::from("message").with_trailers(async { Some(Ok(Default::default())) });
         let received = abort_when(Body::new(body), pending()).collect().await.unwrap();
         assert!(received.trailers().is_some());
     }
 
     #[tokio::test]
-    async fn an_abortable_body_is_either_complete_or_ends_in_an_error() {
+    async fn aborting_a_response_body_midway_ends_its_stream_with_an_error() {
         let body = || Body::from_stream(stream::iter([Ok::<_, axum::Error>("some"), Ok("thing")]));
         let whole = to_bytes(abort_when(body(), pending()), usize::MAX).await.unwrap();
         assert_eq!(whole, "something");

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_anonymous_login_failures_does_not_hide_failures_of_known_tokens() {
+    fn a_failed_login_of_a_known_token_gets_its_own_audit_entry_during_an_anonymous_flood() {
         let logins = RejectedLogins::default();
         (0..1000).for_each(|source| reject(&logins, source, None));
         reject(&logins, 2000, label(1));

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn with_authentication_enabled_cross_origin_posts_are_rejected_only_if_not_preflighted() {
+    fn the_csrf_check_rejects_cross_origin_form_posts_but_accepts_json_posts() {
         let evil = ("origin", "https://evil.example");
         let cross = ("sec-fetch-site", "cross-site");
         let plain = ("content-type", "text/plain");

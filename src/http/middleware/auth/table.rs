@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_limit_state_of_a_token_survives_changes_to_other_tokens() {
+    fn adding_an_api_token_does_not_reset_the_rate_limiter_of_an_existing_token() {
         let table = TokenTable::new(&[]);
         let secret = Secret::generate(&hex::encode([1; 8])).unwrap();
         let header = headers(&[&format!("Bearer {}", secret.text())]);

@@ -177,7 +177,7 @@ mod tests {
 
     /// Opens far more than `LOWS_MAX` reservations, so that `OpenReservations` has to approximate the refunds.
     #[test]
-    fn refunds_may_be_delayed_but_are_never_too_large_when_many_reservations_are_open() {
+    fn releasing_many_open_reservations_never_refunds_more_tokens_than_are_owed() {
         const MANY: u64 = 1000;
         // Computes the exact bucket level, given that each reservation of 100 tokens is followed by
         // a check that costs 1 and a refill of 3.

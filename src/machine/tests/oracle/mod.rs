@@ -37,7 +37,7 @@ use crate::format::RESERVATION_KEPT_MS;
 use crate::*;
 
 #[test]
-fn random_requests_satisfy_the_documented_limit_guarantees() {
+fn random_requests_are_never_allowed_over_a_limit_and_never_denied_while_capacity_remains() {
     run_cases(15_000, scenario(), |Scenario { start_ms, steps }| {
         let mut oracle = Oracle::new(start_ms);
         steps.into_iter().try_for_each(|step| oracle.step(step))?;
@@ -105,7 +105,7 @@ fn committing_an_old_reservation_after_a_reset_keeps_the_current_token_bucket_re
 }
 
 #[test]
-fn retry_time_of_a_denied_check_accounts_for_an_expired_reservation_that_was_charged() {
+fn check_denied_after_an_expired_reservation_was_charged_is_allowed_at_its_retry_time() {
     verify_steps(vec![
         policy("6/24h"),
         Step::All { requests: vec![request_with_cost(5)], reserve: Some((1000, OnExpiry::Charge)) },

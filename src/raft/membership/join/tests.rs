@@ -72,7 +72,7 @@ fn a_restored_node_joins_only_a_cluster_restored_from_the_same_backup() {
 }
 
 #[test]
-fn a_sole_voter_waits_for_the_peers_in_its_config_unless_they_were_removed() {
+fn a_sole_voter_with_unreachable_configured_peers_may_vote_only_once_they_are_removed() {
     let members = &Members { voters: vec![[1].into()], ..members(&[1, 2, 3]) };
     let listed = &Members::all_voters(&members.nodes);
     let replies = &BTreeMap::new();

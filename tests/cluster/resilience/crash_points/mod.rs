@@ -63,7 +63,7 @@ async fn node_that_crashes_while_joining_catches_up_after_restart() {
 
 /// A node must not start from a partially restored data directory.
 #[tokio::test]
-async fn crashed_restore_is_either_complete_or_can_be_retried() {
+async fn restore_left_incomplete_by_a_crash_succeeds_when_retried() {
     LocalSet::new().run_until(crash_restore()).await;
 }
 

@@ -157,7 +157,7 @@ fn each_fault_produces_exactly_one_health_finding() {
 }
 
 #[test]
-fn an_election_a_pending_first_backup_or_a_brief_witness_outage_raises_no_health_warning() {
+fn health_does_not_warn_about_elections_pending_first_backups_or_brief_witness_outages() {
     let mut fixture = Fixture::healthy();
     fixture.cluster.view.leader = None;
     fixture.backups().newest_time = None;
