@@ -242,6 +242,8 @@ async fn init_and_join_create_a_secure_cluster_that_survives_losing_its_first_no
     let [written, copied] = [&first, &third].map(|host| {
         let mut settings = host.read_toml("etc/node.toml");
         settings.retain(|name, _| !["id", "data", "nodes"].contains(&name));
+        // The fixture passes this setting in the environment, so only `join` writes it to a file.
+        settings.remove("snapshot_log_bytes");
         settings
     });
     assert_eq!(written, copied);
