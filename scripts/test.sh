@@ -40,6 +40,10 @@ for argument; do
   fi
 done
 
+# A macro turns each golden script into a test, and cargo does not notice when a script is added or removed.
+golden=src/machine/tests/golden/mod.rs
+[ -z "$(find src/machine/tests/scripts -type d -newer "$golden")" ] || touch "$golden"
+
 keep_temporary_files_in_memory
 output=$(mktemp)
 trap 'rm -f "$output"' EXIT
