@@ -14,11 +14,12 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from load import bench, median
-from nodes import Nodes, free_addresses
+from nodes import Nodes
 from reading import Connection, follow_clocks
 from scale import CONNECTIONS, DAY_S, HOT_KEYS, MIB, MODERATE_RATE, SAMPLE_S
 from tallykeep_testing import Failure
 from tallykeep_testing.fakeclock import FakeClock
+from tallykeep_testing.nodes import free_addresses
 from tallykeep_testing.run import execute, say
 
 MONTH_END_S = datetime(2027, 2, 1, tzinfo=UTC).timestamp()

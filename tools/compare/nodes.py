@@ -4,9 +4,7 @@ import json
 import re
 
 from tallykeep_testing import nodes
-from tallykeep_testing.nodes import NODES, RESPONSE_TIMEOUT_S, free_addresses
-
-__all__ = ["NODES", "RESPONSE_TIMEOUT_S", "Nodes", "free_addresses"]
+from tallykeep_testing.nodes import NODES
 
 
 class Nodes(nodes.Nodes):

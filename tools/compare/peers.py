@@ -11,8 +11,8 @@ import urllib.request
 from functools import partial
 
 from load import wrk
-from nodes import RESPONSE_TIMEOUT_S, free_addresses
 from tallykeep_testing import ROOT, Failure
+from tallykeep_testing.nodes import RESPONSE_TIMEOUT_S, free_addresses
 from tallykeep_testing.ports import free_port
 from tallykeep_testing.processes import run_program
 

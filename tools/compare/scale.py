@@ -12,11 +12,12 @@ from pathlib import Path
 import fill
 from fill import TYPE, TYPES
 from load import Load, bench, compare, median
-from nodes import NODES, Nodes, free_addresses
+from nodes import Nodes
 from reading import Connection, follow_clocks, percentile, query
 from report import figure
 from tallykeep_testing import Failure
 from tallykeep_testing.fakeclock import FakeClock
+from tallykeep_testing.nodes import NODES, free_addresses
 from tallykeep_testing.run import say
 from tallykeep_testing.tables import table
 

@@ -10,11 +10,12 @@ from functools import partial
 
 import apart
 from load import BATCH_CHECKS, IDENTIFIERS, Application, Load, compare, pipelines, wrk
-from nodes import Nodes, free_addresses
+from nodes import Nodes
 from peers import Etcd, Postgres, Valkey, Workerd
 from reading import Connection
 from tallykeep_testing import ROOT, Failure
 from tallykeep_testing.machine import first_line
+from tallykeep_testing.nodes import free_addresses
 from tallykeep_testing.processes import Servers
 
 CALLERS = (1, 16, 256)
