@@ -28,8 +28,8 @@ not_checked() { echo "NOT CHECKED: $*" | tee -a "${NOT_CHECKED:-/dev/null}"; }
 need_program() {
   if [ -z "${TALLYKEEP_BIN:-}" ]; then
     local targets=(--bin tallykeep)
-    # Building an example makes cargo include the dev-dependencies, so a later test build can reuse the compiled
-    # libraries.
+    # Building an example makes cargo enable the features that the tests need, so the tests reuse these libraries. A
+    # release must not have those features.
     [ "$1" = release ] || targets+=(--example start)
     scripts/cargo.sh build --locked --profile "$1" "${targets[@]}"
     TALLYKEEP_BIN=$target/${1/#dev/debug}/tallykeep
