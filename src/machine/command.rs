@@ -436,13 +436,15 @@ pub enum Settlement {
         /// The actual cost; `None` if it equals the reserved cost. If the cost is given by limit name, the other limits
         /// keep the reserved cost.
         cost: Option<Cost>,
+        /// Whether the work failed. Limits that the reserved cost names then cost 0, unless `cost` applies to them.
+        is_failed: bool,
     },
     /// Ends the reservation, and refunds everything that it has reserved.
     Release,
     /// Sets a new expiry time for the reservation.
     Extend {
-        /// The new time to live, in ms from now.
-        ttl_ms: u64,
+        /// The new time to live, in ms from now. `None` renews the original one, unless that would shorten the reservation.
+        ttl_ms: Option<u64>,
     },
 }
 

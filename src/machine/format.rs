@@ -56,7 +56,13 @@ pub const FEED_EXPIRIES_MAX: usize = 64;
 /// Maximum number of counters that one identifier can have at a time.
 pub const COUNTS_MAX: usize = 32;
 /// Maximum number of an identifier's grants for one limit that have a balance. Every check of the identifier reads them.
+/// Refilled grants, and expired grants that can still pay for a reservation, each have a separate bound of this size.
 pub const GRANTS_MAX: usize = 100;
+/// Maximum number of [draws](crate::limits::billing::Draw) that a period records for refunds. One request can draw from
+/// this many valid grants.
+pub const DRAWS_MAX: usize = 2 * GRANTS_MAX;
+/// How long expired credits can pay for a reservation that was made before they expired, in ms.
+pub const EXPIRED_CREDITS_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 /// How far back the time of a charge or a refund may be, in ms: 35 days.
 pub const LATE_USAGE_MS_MAX: u64 = 35 * 24 * 60 * 60 * 1000;
 /// How far ahead the time of a charge may be, in ms, because the client's clock may be fast.
@@ -90,10 +96,12 @@ pub const HOLD_RECHECK_MS: u64 = 60 * 60 * 1000;
 pub const HEADS_MAX: usize = 64;
 /// Maximum number of unsettled reservations: about 300 bytes of disk each.
 pub const RESERVATIONS_MAX: u64 = 1_000_000;
+/// Maximum number of expired reservations that are kept for a late commit. They count against no other bound.
+pub const EXPIRED_RESERVATIONS_MAX: u64 = 1_000_000;
 /// Maximum number of stored reservations, including settled ones, which are kept for retries (about 60 bytes each).
 /// This allows a sustained 27,000 settlements per second with the default `ttlMs`, and 16,000 if it is five minutes.
 pub const RESERVATIONS_STORED_MAX: u64 = 10_000_000;
-/// How long a reservation is kept after it was settled or has expired. A client can retry its commit during this time.
+/// The minimum time for which a settled or expired reservation is kept. A client can retry its commit during this time.
 pub const RESERVATION_KEPT_MS: u64 = 5 * 60 * 1000;
 /// Maximum time by which a tick may be late in expiring a reservation, in ms. If the tick is later, the reservation's
 /// removal needs its own row in the alarm table.

@@ -7,7 +7,7 @@
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
 //! | register (plan) | `"plan/"` ‖ policy's number ‖ name | 5 + 8 + n |
 //! | register (terms) | `"terms/"` ‖ policy's number ‖ identifier | 6 + 8 + n |
-//! | register (a type's open periods) | `"periods/"` ‖ namespace ‖ hash of the type | 8 + 8 + 8 |
+//! | register (the totals of a type's accounts) | `"type/"` ‖ namespace ‖ hash of the type | 5 + 8 + 8 |
 //! | register (watermark) | `"watermark"` ‖ namespace | 9 + 8 |
 //! | register (token) | `"token/"` ‖ id | 6 + 8 |
 //! | register (a client's idempotency keys) | `"keys/"` ‖ client | 5 + 16 |
@@ -19,6 +19,7 @@
 //! | alarm (shard) | `1`, or `2` for a usage log, ‖ oldest entry's ms ‖ object key | 1 + 8 + 24 |
 //! | alarm (idempotency key) | `6` ‖ due ms ‖ number ‖ client | 1 + 8 + 8 + 16 |
 //! | alarm (reservation, but for its first one) | `3` ‖ due ms ‖ id | 1 + 8 + 16 |
+//! | alarm (deadline of a late commit) | `7` ‖ due ms ‖ id | 1 + 8 + 16 |
 //! | alarm (head) | `4` ‖ ms of the first change ‖ object key | 1 + 8 + 24 |
 //! | alarm (task) | `5` ‖ due ms ‖ task ‖ key of its row | 1 + 8 + 1 + n |
 //! | billing (closed period) | `0` ‖ hash of the account and the limit's name ‖ inverted start | 1 + 16 + 8 |
@@ -93,8 +94,8 @@ pub const USAGE: &[u8] = b"usage";
 /// The key of the row with the checkpoints that outside witnesses have cosigned. Absent until the first one is stored.
 pub const WITNESSES: &[u8] = b"witnesses";
 
-/// The kind of an alarm, which is a row that schedules work for a given time. The alarms of shards and tasks use Unix time,
-/// and all others use steady time.
+/// The kind of an alarm, which is a row that schedules work for a given time. The alarms of shards, tasks and commit
+/// deadlines use Unix time, and all others use steady time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
     /// Schedules the removal of a limiter cell's expired counters.
@@ -108,6 +109,8 @@ pub enum Alarm {
     Key = 6,
     /// Schedules the expiry or the removal of a reservation.
     Reservation = 3,
+    /// Schedules the removal of an expired reservation that is kept for a late commit.
+    CommitDeadline = 7,
     /// Marks a shard whose head is not yet recorded in the ledger. The alarm's time is when the shard changed.
     Head = 4,
     /// Schedules a [task](super::limits::schedule).
@@ -159,9 +162,9 @@ pub fn account_key(namespace: NamespaceId, type_hash: u64, identifier: &str) -> 
     [ACCOUNT, &namespace.0, &type_hash.to_be_bytes(), identifier.as_bytes()].concat()
 }
 
-/// Returns the key of the row that counts the open periods of a type's accounts. The row is absent if there are none.
-pub fn period_count_key(namespace: NamespaceId, type_: &str) -> Vec<u8> {
-    [&b"periods/"[..], &namespace.0, &type_hash(type_).to_be_bytes()].concat()
+/// Returns the key of the row with the totals of a type's accounts. The row is absent if all totals are 0.
+pub fn type_totals_key(namespace: NamespaceId, type_: &str) -> Vec<u8> {
+    [&b"type/"[..], &namespace.0, &type_hash(type_).to_be_bytes()].concat()
 }
 
 /// Returns the key of a closed period of the account with the key `account`. The start is inverted, so that a forward scan

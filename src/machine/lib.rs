@@ -216,8 +216,8 @@ impl Transaction<'_> {
         self.build_id(self.now_ms(), number)
     }
 
-    /// Generates the id of a new reservation. The id contains a counter that may wrap around, but only long after the
-    /// earlier reservation with the same counter value was removed.
+    /// Generates the id of a new reservation. The id contains a counter that may wrap around, but not among reservations
+    /// that expire at the same time.
     fn next_reservation_id(&mut self, expires_ms: u64) -> [u8; 16] {
         let number = self.reservations.next_number();
         self.build_id(expires_ms, number as u32)
@@ -493,6 +493,7 @@ fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> ApplyResult<Outcome> {
     let mut stats = TickStats::default();
     limiter::expire_cells(tx, TICK_WINDOWS_MAX << doublings, &mut stats)?;
     reservation::expire_due(tx, TICK_RESERVATIONS_MAX << doublings, &mut stats)?;
+    stats.more |= reservation::remove_abandoned(tx, TICK_RESERVATIONS_MAX << doublings)?;
     stats.more |= schedule::run_due(tx, TICK_TASKS_MAX << doublings)?;
     audit::remove_expired(tx, TICK_ENTRIES_MAX << doublings, &mut stats)?;
     stats.more |= keys.remove_expired(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
@@ -549,7 +550,8 @@ pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
             first(keys::Alarm::Reservation, reserved.from_ms, until_ms)?,
         ],
     };
-    Ok([window, task, key].into_iter().chain(shards).chain(reservations).flatten().min())
+    let deadline = reservation::next_deadline_ms(view, &reserved, confirmed_ms)?.map(when_confirmed);
+    Ok([window, task, key, deadline].into_iter().chain(shards).chain(reservations).flatten().min())
 }
 
 /// Extends the hash chain by a batch's time and writes. Each key and each value is preceded by its length.

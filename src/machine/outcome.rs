@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Limit, Limits};
 use tallykeep_primitives::terms::LimitChanges;
-use tallykeep_primitives::usage::{Grant, Payment};
+use tallykeep_primitives::usage::{Grant, Returned};
 
 use super::object::{NamespaceId, ObjectId};
 use super::table::Write;
@@ -39,7 +40,7 @@ pub enum Outcome {
         /// The limit names in the request for which the identifier has no count.
         unmatched: Vec<String>,
         /// What each metered limit has returned, by its name.
-        metered: BTreeMap<String, Payment>,
+        metered: BTreeMap<String, Returned>,
     },
     /// The entry was appended.
     Logged {
@@ -217,8 +218,12 @@ pub struct Decision {
     /// The decision of the most restrictive limit that is not soft: the one with the longest wait if the check was denied,
     /// otherwise the one with the fewest requests remaining.
     pub limit_decision: LimitDecision,
-    /// The name and the decision of each limit; empty if the check has only one, and it is not soft.
+    /// The name and the decision of each limit that took part. It is empty if there is only one limit, which is neither soft
+    /// nor metered.
     pub limits: Vec<(Option<String>, LimitDecision)>,
+    /// Under a policy with a metered limit: the name and the state of each limit that took no part, because the request
+    /// skips it or the identifier is blocked.
+    pub skipped: Vec<(Option<String>, LimitDecision)>,
     /// Whether the request is allowed, although a soft unmetered limit would deny it.
     pub would_deny: bool,
     /// The time of the decision on the cluster's clock, in ms since the Unix epoch.
@@ -243,6 +248,10 @@ pub struct LimitDecision {
     pub retry_ms: u64,
     /// The available credits, which `remaining` includes. `None` unless the limit is metered and has a calendar period.
     pub balance: Option<u64>,
+    /// The cost that open reservations hold, which `remaining` excludes. `None` unless the limit is metered.
+    pub held: Option<u64>,
+    /// Why the request is denied; `None` if it is allowed.
+    pub reason: Option<DenialReason>,
 }
 
 impl LimitDecision {
@@ -298,6 +307,8 @@ pub enum ReservationState {
     Committed {
         /// The cost, if the client sent one.
         cost: Option<Cost>,
+        /// Whether the client reported that the work had failed.
+        is_failed: bool,
     },
     /// The reservation was released, and its requests were refunded.
     Released,
@@ -416,7 +427,7 @@ pub enum Rejection {
     PolicyInUse(PolicyUse),
 }
 
-/// What depends on one or more policies. Their removal must be confirmed unless both counts are 0.
+/// What depends on one or more policies. Their removal must be confirmed unless all counts are 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyUse {
@@ -424,6 +435,8 @@ pub struct PolicyUse {
     pub identifiers: u64,
     /// The number of open periods of metered limits.
     pub open_periods: u64,
+    /// The number of balances of credits, of which an identifier can have one for each limit.
+    pub balances: u64,
 }
 
 /// The result of a group of commands.

@@ -16,7 +16,7 @@ use super::audit::witnesses::WitnessesRecord;
 use super::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use super::cluster::session::SessionRecord;
 use super::cluster::token::{TokenRecord, TokenTotals};
-use super::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage};
+use super::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage, TypeTotals};
 use super::limits::limiter::Cell;
 use super::limits::plan::PlanRecord;
 use super::limits::policy::{PolicyRecord, PolicyTotals};
@@ -51,6 +51,7 @@ tallykeep_primitives::records! {
     SignersRecord = Format::new("the signers");
     TokenRecord = Format::new("an API token");
     TokenTotals = Format::new("the totals of API tokens");
+    TypeTotals = Format::new("the totals of a type's accounts");
     Watermark = Format::new("the archive's watermark");
     WitnessesRecord = Format::new("the witnesses");
 }
@@ -59,8 +60,6 @@ tallykeep_primitives::records! {
 pub const OUTCOMES: Format<Vec<Outcome>> = Format::new("the outcomes of a group");
 /// The format of the active legal holds.
 pub const LEGAL_HOLDS: Format<LegalHolds> = Format::new("the legal holds");
-/// The format of a type's number of open periods.
-pub const OPEN_PERIODS: Format<u64> = Format::new("the number of a type's open periods");
 /// The format of a client's number of unsettled reservations.
 pub const OPEN_RESERVATIONS: Format<u64> = Format::new("the number of a client's reservations");
 /// The format of the namespaces' object counts and sizes.

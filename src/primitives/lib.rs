@@ -11,6 +11,7 @@ pub mod calendar;
 pub mod codec;
 pub mod corruption;
 pub mod cost;
+pub mod denial;
 pub mod descriptor;
 pub mod duration;
 pub mod error;

@@ -43,7 +43,7 @@ pub enum Action {
     /// Usage or a refund was recorded in a period that already has a statement. The amounts add to those of the statement.
     Correction(Statement),
     /// The total of the period that contains `time` was lowered by `amount`. A statement or a correction includes it.
-    Refund { limit: String, amount: u64, returned: Payment, time: u64, author: Option<String> },
+    Refund { limit: String, amount: u64, returned: Returned, time: u64, author: Option<String> },
     /// The `total` of an open period has reached `percent` of its `allowance`.
     Threshold { limit: String, percent: u16, allowance: u64, total: u64 },
     /// The unused allowance plus the credits have fallen to `remaining`, which is at most `threshold`.
@@ -54,10 +54,12 @@ pub enum Action {
     Grant { grant: Grant, author: Option<String> },
     /// A grant was revoked, wholly or in part.
     Revocation { grant: Grant, author: Option<String> },
+    /// `amount` credits have expired: at the grant's expiry time, or when a refund returned them to it afterwards.
+    Expiry { grant: Grant, amount: u64 },
 }
 
 /// How usage was paid for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payment {
     /// The part that the period's allowance covered.
     pub allowance: u64,
@@ -81,6 +83,30 @@ impl Payment {
     }
 }
 
+/// What a refund has returned of one metered limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Returned {
+    /// The part that returned to the period's allowance.
+    pub allowance: u64,
+    /// The part that returned to the grants that had paid it.
+    pub credits: u64,
+    /// The part that lowered the overage.
+    pub overage: u64,
+    /// The part of `credits` that expired at once, because its grant has expired.
+    pub expired: u64,
+    /// The part of `credits` that was revoked at once, because its grant has been revoked.
+    pub revoked: u64,
+    /// The part of the requested amount that remains billed, because the refund reached a bound on grants or credits.
+    pub unrefunded: u64,
+}
+
+impl Returned {
+    /// Returns the amount by which the bill was lowered.
+    pub fn total(self) -> u64 {
+        self.allowance + self.credits + self.overage
+    }
+}
+
 /// The usage of one metered limit in one period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -95,15 +121,22 @@ pub struct Statement {
     pub time_zone: String,
     /// The period's last day, such as `2027-01-31`.
     pub last_date: String,
+    /// The identifier's plan: now, or when the period ended; null if it had none.
+    pub plan: Option<String>,
     /// The period's allowance: now, or when the period ended.
     pub allowance: u64,
     /// The cost of all admitted checks, charges and final reservations.
     pub admitted: u64,
     /// The sum of the refunds.
     pub refunded: u64,
-    /// `admitted - refunded`. It is negative only in a correction.
+    /// `admitted - refunded`, and also `paidByAllowance + paidByCredits + overage`. A correction contains the changes of the
+    /// total and of these parts, which can be negative.
     pub total: i64,
-    /// The part of `total` that neither the allowance nor credits covered. It is negative only in a correction.
+    /// The part of `total` that the allowance covered.
+    pub paid_by_allowance: i64,
+    /// The part of `total` that credits covered, even if they were drawn after the period had ended.
+    pub paid_by_credits: i64,
+    /// The part of `total` that neither the allowance nor credits covered.
     pub overage: i64,
     /// The `total` by date. A refund counts on the day of its own time, so a day can be negative.
     pub days: BTreeMap<String, i64>,
@@ -124,7 +157,7 @@ pub struct Credits {
     pub opening: u64,
     /// The amounts of new grants.
     pub granted: u64,
-    /// The credits that refunds returned.
+    /// The credits that refunds returned, and expired credits that returned to pay for an earlier reservation.
     pub returned: u64,
     /// The credits that requests used.
     pub used: u64,
@@ -140,7 +173,8 @@ pub struct Credits {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = serde_json::json!({"id": "pi_3Nx", "limit": "tokens", "state": "active", "amount": 5000,
-    "originalAmount": 5000, "balance": 3200, "removed": 0, "createdTime": 1_798_761_600_000_u64, "expiresTime": null}))]
+    "originalAmount": 5000, "used": 1800, "balance": 3200, "removed": 0, "createdTime": 1_798_761_600_000_u64,
+    "expiresTime": null}))]
 pub struct Grant {
     /// The id that the grant's creator chose.
     pub id: String,
@@ -152,6 +186,8 @@ pub struct Grant {
     pub amount: u64,
     /// The `amount` with which the grant was created.
     pub original_amount: u64,
+    /// The credits that have paid for usage, minus those that refunds returned. After a revocation, this can exceed `amount`.
+    pub used: u64,
     /// The credits that are left.
     pub balance: u64,
     /// The credits that the latest revocation removed from `balance`. It cannot remove those that were already used.
@@ -179,8 +215,19 @@ pub enum GrantState {
 impl Grant {
     /// Returns the credits that a request can draw at `now_ms`, in ms since the Unix epoch.
     pub fn balance_at(&self, now_ms: u64) -> u64 {
-        let is_valid = self.expires_time.is_none_or(|expires_ms| now_ms < expires_ms);
-        if is_valid { self.balance } else { 0 }
+        if self.has_expired(now_ms) { 0 } else { self.balance }
+    }
+
+    /// Returns true if the grant has expired by `now_ms`, in ms since the Unix epoch.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        // Setting the clock back does not undo an expiry that is already recorded.
+        self.state == GrantState::Expired
+            || self.expires_time.is_some_and(|expires_ms| expires_ms <= now_ms)
+    }
+
+    /// Returns the credits that are neither used nor revoked: the balance, plus those that have expired.
+    pub fn unused(&self) -> u64 {
+        self.amount.saturating_sub(self.used)
     }
 }
 
@@ -207,6 +254,9 @@ impl Statement {
     pub fn add_correction(&mut self, correction: Self) {
         self.admitted = REQUESTS_MAX.min(self.admitted + correction.admitted);
         self.refunded = REQUESTS_MAX.min(self.refunded + correction.refunded);
+        self.paid_by_allowance =
+            self.paid_by_allowance.saturating_add(correction.paid_by_allowance);
+        self.paid_by_credits = self.paid_by_credits.saturating_add(correction.paid_by_credits);
         self.overage = self.overage.saturating_add(correction.overage);
         self.total = self.total.saturating_add(correction.total);
         for (date, amount) in correction.days {
@@ -233,6 +283,7 @@ impl Action {
             Self::Terms { .. } => "terms",
             Self::Grant { .. } => "grant",
             Self::Revocation { .. } => "revocation",
+            Self::Expiry { .. } => "expiry",
         }
     }
 }

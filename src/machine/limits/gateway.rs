@@ -8,12 +8,14 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::denial::DenialReason;
+
 use super::limiter::CountMode;
 use crate::Transaction;
 use crate::command::Check;
 use crate::error::{ApplyError, ApplyResult, catch_rejection};
 use crate::limits::limiter;
-use crate::outcome::{Decision, Outcome, Rejection};
+use crate::outcome::{Decision, LimitDecision, Outcome, Rejection};
 
 /// The rate limit checks for one request from a gateway such as Envoy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,10 +70,11 @@ pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> ApplyResu
     if !is_allowed {
         // The decisions reflect counts that were rolled back.
         for (check, decision) in checks.iter().zip(&mut decisions) {
-            let was_allowed = decision.limit_decision.allowed;
+            let LimitDecision { allowed: was_allowed, reason, .. } = decision.limit_decision;
             if let Ok(next) = catch_rejection(preview_retry(tx, check, was_allowed))? {
                 *decision = next;
                 decision.limit_decision.allowed = was_allowed;
+                decision.limit_decision.reason = reason;
             }
         }
         limiter::extend_retry_time(tx, checks, CountMode::Hit, &mut decisions)?;
@@ -137,6 +140,9 @@ fn decide(tx: &mut Transaction, check: &Check) -> ApplyResult<GatewayDecision> {
         !decision.limits.is_empty() && decision.limits.iter().all(|(_, limit)| limit.is_soft);
     decision.would_deny = is_soft;
     decision.limit_decision.allowed = is_soft;
+    if !is_soft {
+        decision.limit_decision.reason.get_or_insert(DenialReason::RateLimited);
+    }
     decision.limit_decision.retry_ms =
         if is_soft { decision.now_ms } else { decision.limit_decision.reset_ms };
     Ok(GatewayDecision { decision, fallback_reason: Some(rejection) })

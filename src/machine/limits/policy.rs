@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::codec;
 use tallykeep_primitives::limit::Limits;
 
+use super::billing::TypeTotals;
 use super::plan;
 use super::schedule::Task;
 use crate::command::SetPolicy;
@@ -23,8 +24,7 @@ use crate::error::ApplyResult;
 use crate::format::POLICIES_MAX;
 use crate::object::NamespaceId;
 use crate::outcome::{Outcome, PolicyUse, Rejection};
-use crate::records::OPEN_PERIODS;
-use crate::table::{Table, View, corrupt, read, read_as};
+use crate::table::{Table, View, corrupt, read};
 use crate::{Transaction, keys};
 
 /// The stored record of a policy.
@@ -154,8 +154,9 @@ pub(super) fn count_use<'a>(
     let mut used = PolicyUse::default();
     for type_ in types {
         used.identifiers += find(view, namespace, type_)?.map_or(0, |policy| policy.identifiers);
-        let key = keys::period_count_key(namespace, type_);
-        used.open_periods += read_as(&OPEN_PERIODS, view, Table::Register, &key)?.unwrap_or(0);
+        let totals = TypeTotals::load(view, namespace, type_)?;
+        used.open_periods += totals.open_periods;
+        used.balances += totals.balances.values().sum::<u64>();
     }
     Ok(used)
 }

@@ -565,9 +565,9 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
 fn settle() -> impl Strategy<Value = OperationDraft> {
     let cost = prop::option::of((0..4u64).prop_map(Cost::new));
     let settlement = prop_oneof![
-        4 => cost.prop_map(|cost| Settlement::Commit { cost }),
+        4 => cost.prop_map(|cost| Settlement::Commit { cost, is_failed: false }),
         2 => Just(Settlement::Release),
-        1 => (10..100u64).prop_map(|ttl_ms| Settlement::Extend { ttl_ms }),
+        1 => (10..100u64).prop_map(|ttl_ms| Settlement::Extend { ttl_ms: Some(ttl_ms) }),
     ];
     let object = (FIXED_LIMITERS..4).prop_map(|limiter| limiter_named(limiter).id);
     (0..3usize, prop::option::weighted(0.1, object), settlement)

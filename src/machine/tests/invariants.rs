@@ -14,7 +14,7 @@ use crate::cluster::quota;
 use crate::cluster::token::TokenTotals;
 use crate::format::{LATE_USAGE_MS_MAX, PLANS_MAX, POLICIES_MAX, TOKENS_MAX};
 use crate::keys::Alarm;
-use crate::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage};
+use crate::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage, TypeTotals};
 use crate::limits::limiter::Cell;
 use crate::limits::plan::PlanRecord;
 use crate::limits::policy::PolicyTotals;
@@ -373,8 +373,16 @@ fn assert_reservations(rows: &Memory) {
     let mut expected = BTreeSet::new();
     let mut clients = BTreeMap::<_, u64>::new();
     let mut reservations = 0;
+    let mut deadlines = BTreeSet::new();
     for (id, value) in rows.table(Table::Reservation) {
         let record: ReservationRecord = codec::decode(value).unwrap();
+        if let Some(deadline_ms) = record.deadline_ms {
+            assert_eq!((record.state, record.alarm_ms), (ReservationState::Expired, None));
+            assert!(record.open.is_some(), "a late commit needs the claims");
+            assert!(totals.deadlines_from_ms <= deadline_ms, "ticks must find every deadline");
+            deadlines.insert(keys::alarm(Alarm::CommitDeadline, deadline_ms, id));
+            continue;
+        }
         reservations += 1;
         match record.alarm_ms {
             None if record.state == ReservationState::Active => {
@@ -395,6 +403,8 @@ fn assert_reservations(rows: &Memory) {
             *clients.entry(keys::reservation_count_key(&record.client)).or_default() += 1;
         }
     }
+    assert_eq!(alarms(rows, Alarm::CommitDeadline), deadlines, "wrong deadlines");
+    assert_eq!(totals.expired, deadlines.len() as u64, "wrong number of expired reservations");
     let found = alarms(rows, Alarm::Reservation);
     assert_eq!(found, expected, "the alarms must match the reservations");
     assert_eq!(totals.reservations, reservations, "wrong number of reservations");
@@ -431,19 +441,21 @@ fn assert_accounts(rows: &Memory) {
         }
     }
     let mut uncounted = BillingRecord::load(rows).unwrap().accounts;
-    let mut periods = BTreeMap::<_, u64>::new();
+    let mut types = BTreeMap::<_, TypeTotals>::new();
     for (key, value) in rows.table(Table::Cell) {
         let Some((namespace, ..)) = keys::split_account(key) else { continue };
         *uncounted.get_mut(&namespace).unwrap() -= 1;
         let Account { type_, meters } = codec::decode(value).unwrap();
         assert!(!meters.is_empty(), "an account has a meter");
         for meter in meters {
-            for _ in &meter.periods {
-                *periods.entry(keys::period_count_key(namespace, &type_)).or_default() += 1;
+            let totals = types.entry(keys::type_totals_key(namespace, &type_)).or_default();
+            totals.open_periods += meter.periods.len() as u64;
+            if meter.grants.iter().any(|grant| grant.balance > 0) {
+                *totals.balances.entry(meter.name().to_owned()).or_default() += 1;
             }
             meter.assert_invariants();
             let has_rows = meter.periods.len() + meter.grants.len() > 0;
-            assert!(has_rows || meter.returned > 0 || meter.holds > 0, "a meter is in use");
+            assert!(has_rows || meter.holds > 0, "a meter is in use");
             let held = held.remove(&(key.to_vec(), meter.limit.name.clone()));
             assert_eq!(meter.holds, held.unwrap_or(0), "the holds must match the reservations");
             for grant in &meter.grants {
@@ -454,10 +466,10 @@ fn assert_accounts(rows: &Memory) {
     }
     assert!(held.is_empty(), "holds without a meter: {held:?}");
     assert!(uncounted.values().all(|accounts| *accounts == 0), "wrong number of accounts");
-    let counted = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"periods/"));
-    let counted = counted
-        .map(|(key, value)| (key.to_vec(), crate::records::OPEN_PERIODS.decode(value).unwrap()));
-    assert_eq!(counted.collect::<BTreeMap<_, _>>(), periods, "wrong number of open periods");
+    types.retain(|_, totals| *totals != TypeTotals::default());
+    let stored = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"type/"));
+    let stored = stored.map(|(key, value)| (key.to_vec(), codec::decode(value).unwrap()));
+    assert_eq!(stored.collect::<BTreeMap<_, _>>(), types, "wrong totals of a type");
 }
 
 /// Asserts that the amounts in each billing statement, correction and refund add up. Only a correction may be negative.
@@ -466,7 +478,9 @@ fn assert_statements(rows: &Memory) {
         let entry = UsageEntry::parse(EntryRecord::decode(value).unwrap().body);
         let statement = match entry.map(|entry| entry.action) {
             Some(Action::Statement(statement)) => {
-                assert!((0..=statement.total).contains(&statement.overage), "{statement:?}");
+                let parts =
+                    [statement.paid_by_allowance, statement.paid_by_credits, statement.overage];
+                assert!(parts.iter().all(|part| *part >= 0), "{statement:?}");
                 statement
             }
             Some(Action::Correction(statement)) => statement,

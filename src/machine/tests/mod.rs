@@ -3,10 +3,12 @@
 //! - `golden` runs scripts and compares their output with the expected output.
 //! - `oracle` checks random requests against the documented guarantees of limits.
 //! - `expectations` checks properties that customers expect of their bills.
+//! - `bounds` checks what happens to bills at the bounds on grants and reservations.
 //! - `properties` compares the state machine with the reference model in `model`.
 //! - `invariants` checks the consistency of the tables after every batch.
 
 mod batches;
+mod bounds;
 mod expectations;
 mod golden;
 mod invariants;

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use tallykeep_primitives::codec;
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Limit, Limits};
 use tallykeep_primitives::terms::{LimitChanges, Term, Terms as IdentifierTerms};
 use tallykeep_primitives::usage::{Action, BINDING, UsageEntry};
@@ -154,6 +155,8 @@ impl History {
             reset_ms,
             retry_ms,
             balance: None,
+            held: None,
+            reason: (!allowed).then_some(DenialReason::RateLimited),
         }
     }
 }
@@ -453,8 +456,8 @@ impl Model {
         let SetPolicy { namespace, type_, limits, confirm, .. } = set;
         let key = (*namespace, type_.clone());
         let removed = if limits.is_none() { self.policies.get(&key) } else { None };
-        let removed =
-            removed.map(|old| PolicyUse { identifiers: old.terms.len() as u64, open_periods: 0 });
+        let removed = removed
+            .map(|old| PolicyUse { identifiers: old.terms.len() as u64, ..PolicyUse::default() });
         if let Some(used) = removed.filter(|used| used.identifiers > 0 && !confirm) {
             return Outcome::Rejected(Rejection::PolicyInUse(used));
         }
@@ -612,12 +615,15 @@ impl Model {
             reset_ms: now_ms,
             retry_ms,
             balance: None,
+            held: None,
+            reason: (limit == 0).then_some(DenialReason::Blocked),
         };
         if is_blocked && count != CountMode::Charged {
             let limit_decision = without_limits(0, LimitDecision::NEVER_MS);
             return Outcome::Checked(Decision {
                 limit_decision,
                 limits: Vec::new(),
+                skipped: Vec::new(),
                 would_deny: false,
                 now_ms,
             });
@@ -661,6 +667,7 @@ impl Model {
         let names = limits.iter().map(|limit| limit.name.clone());
         let decision = Decision {
             limit_decision: longest.or(least).unwrap_or(without_limits((1 << 53) - 1, now_ms)),
+            skipped: Vec::new(),
             would_deny: longest.is_none() && limit_decisions.iter().any(|limit| !limit.allowed),
             limits: if limits.len() > 1 || limits[0].soft {
                 names.zip(limit_decisions.clone()).collect()

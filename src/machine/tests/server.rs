@@ -18,6 +18,9 @@ use crate::*;
 
 pub(super) const TYPE: &str = "type";
 pub(super) const HOUR_MS: u64 = 3_600_000;
+pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
+/// The age up to which an expired reservation of a metered limit can be committed (rule 12 of `counting.md`).
+pub(super) const JOB_MS_MAX: u64 = 35 * DAY_MS;
 
 pub(super) type TestResult<T = ()> = Result<T, TestCaseError>;
 
@@ -70,7 +73,7 @@ pub(super) fn empty_terms_change(identifier: u8) -> TermsChange {
 
 #[derive(Clone)]
 pub(super) struct Server {
-    machine: Machine,
+    pub(super) machine: Machine,
     pub(super) rows: Memory,
     pub(super) now_ms: u64,
     /// The number of operations that clients have sent. Ticks are not included.
@@ -90,6 +93,17 @@ impl Server {
             Self { machine, rows, now_ms, operations, session, sequence, seen_entries };
         server.wait_until(start_ms);
         server
+    }
+
+    /// Replaces a row of the register table, and restarts the state machine with it.
+    pub(super) fn restart_with_register(&mut self, key: &[u8], value: Vec<u8>) {
+        let writes = vec![Write::Put { table: Table::Register, key: key.to_vec(), value }];
+        self.rows.apply(&Effects { writes, events: Vec::new() });
+        self.machine = Machine::load(&self.rows).unwrap();
+    }
+
+    pub(super) fn assert_invariants(&self) {
+        super::invariants::assert_invariants(&self.machine, &self.rows);
     }
 
     pub(super) fn set_policy(&mut self, limits: Option<Limits>) -> Outcome {

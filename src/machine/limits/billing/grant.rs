@@ -1,5 +1,5 @@
-//! Creates and revokes grants of prepaid credits. A grant is part of its meter while it has credits. Afterwards it is a row of
-//! its own for the usage retention, so that a replayed request finds its id.
+//! Creates and revokes grants of prepaid credits. A grant is part of its meter while it can pay. Afterwards it is a row of
+//! its own, so that a replayed request finds its id, and a refund can refill it.
 
 use std::cmp::Ordering;
 use std::io;
@@ -11,7 +11,6 @@ use tallykeep_primitives::usage::{Action, Grant, GrantState};
 use super::LoadedAccount;
 use crate::command::{ChangeGrant, GrantAction, NewGrant};
 use crate::error::ApplyResult;
-use crate::format::GRANTS_MAX;
 use crate::limits::limiter::Rule;
 use crate::limits::schedule::Task;
 use crate::outcome::{Outcome, Rejection};
@@ -25,6 +24,8 @@ pub struct FinishedGrant {
     pub grant: Grant,
     /// When the row was written, in ms since the Unix epoch.
     pub finished_ms: u64,
+    /// The time of the task that removes the row, in ms since the Unix epoch. No refund can reach the grant afterwards.
+    pub removal_ms: u64,
 }
 
 /// Creates or revokes a grant. Repeating either changes nothing.
@@ -122,8 +123,7 @@ fn create(
         return Err(Rejection::GrantExpired.into());
     }
     let mut loaded = billed.meter(&tx.rows, &rule, limit);
-    let active_grants = loaded.meter.grants.iter().filter(|grant| grant.balance > 0).count();
-    if *amount > loaded.meter.credit_room() || active_grants >= GRANTS_MAX {
+    if *amount > loaded.meter.credit_room() || !loaded.meter.has_room_for_grant(false) {
         return Err(Rejection::GrantsFull.into());
     }
 
@@ -136,14 +136,13 @@ fn create(
         state: GrantState::Active,
         amount: *amount,
         original_amount: *amount,
+        used: 0,
         balance: *amount,
         removed: 0,
         created_time: now_ms,
         expires_time: *expires_ms,
     };
-    loaded.meter.grants.push(grant.clone());
-    // The sort is stable, so among grants with the same expiry, the oldest is used first.
-    loaded.meter.grants.sort_by_key(|grant| grant.expires_time.unwrap_or(u64::MAX));
+    loaded.meter.insert_grant(grant.clone());
     loaded.actions.push(Action::Grant { grant: grant.clone(), author: author.clone() });
 
     billed.check_quota(tx)?;
@@ -151,29 +150,50 @@ fn create(
     Ok(Outcome::Grant { grant: grant.into(), is_replay: false })
 }
 
-/// Stores a grant that has no credits left, and schedules its removal.
+/// Stores a grant that has no credits left. It is kept for the usage retention, and at least until `refundable_until_ms`.
 pub(super) fn store_finished(
     tx: &mut Transaction,
     account_key: &[u8],
     mut grant: Grant,
+    refundable_until_ms: u64,
 ) -> io::Result<()> {
     if grant.state == GrantState::Active {
         grant.state = GrantState::Used;
     }
     let key = keys::grant_key(account_key, &grant.id);
-    let finished_ms = tx.now_ms();
-    tx.rows.write(Table::Billing, key.clone(), &FinishedGrant { grant, finished_ms });
-    remove_finished_grant(tx, &key)
+    let row = FinishedGrant { grant, finished_ms: tx.now_ms(), removal_ms: refundable_until_ms };
+    keep_until_due(tx, key, row)
 }
 
-/// Removes a finished grant if the usage retention has passed, and otherwise schedules its removal for that time.
+/// Deletes the row of a finished grant that a refund has moved back into its meter.
+pub(super) fn delete_reopened(
+    tx: &mut Transaction,
+    account_key: &[u8],
+    id: &str,
+) -> io::Result<()> {
+    let key = keys::grant_key(account_key, id);
+    let row: Option<FinishedGrant> = read(&tx.rows, Table::Billing, &key)?;
+    Task::RemoveGrant.cancel(tx, row.map(|row| row.removal_ms), &key);
+    tx.rows.delete(Table::Billing, key);
+    Ok(())
+}
+
+/// Removes a finished grant whose task is due, unless the usage retention has been raised since it was scheduled.
 pub(crate) fn remove_finished_grant(tx: &mut Transaction, key: &[u8]) -> io::Result<()> {
     let row: Option<FinishedGrant> = read(&tx.rows, Table::Billing, key)?;
     let row = row.ok_or_else(|| corrupt("an alarm refers to a missing grant"))?;
-    let due_ms = row.finished_ms.saturating_add(tx.settings.usage_retention_ms);
-    if tx.confirmed_ms() < due_ms {
-        return Task::RemoveGrant.schedule(tx, due_ms, key, &[]);
+    keep_until_due(tx, key.to_vec(), row)
+}
+
+/// Stores a finished grant with the task that removes it, or removes it now if that is due.
+fn keep_until_due(tx: &mut Transaction, key: Vec<u8>, mut row: FinishedGrant) -> io::Result<()> {
+    let retained_until_ms = row.finished_ms.saturating_add(tx.settings.usage_retention_ms);
+    row.removal_ms = row.removal_ms.max(retained_until_ms);
+    if tx.confirmed_ms() < row.removal_ms {
+        Task::RemoveGrant.schedule(tx, row.removal_ms, &key, &[])?;
+        tx.rows.write(Table::Billing, key, &row);
+    } else {
+        tx.rows.delete(Table::Billing, key);
     }
-    tx.rows.delete(Table::Billing, key.to_vec());
     Ok(())
 }

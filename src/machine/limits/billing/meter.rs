@@ -1,5 +1,6 @@
 //! A meter: the periods and grants of one identifier under one metered limit.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::{io, mem};
 
@@ -9,9 +10,12 @@ use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::calendar::TimeZone;
 use tallykeep_primitives::codec;
 use tallykeep_primitives::limit::Limit;
-use tallykeep_primitives::usage::{Action, Credits, Grant, GrantState, Payment, Statement};
+use tallykeep_primitives::usage::{
+    Action, Credits, Grant, GrantState, Payment, Returned, Statement,
+};
 
 use super::BillingRecord;
+use super::credits::{Draw, order_of_use};
 use crate::audit::entry::day_name;
 use crate::keys;
 use crate::limits::calendar;
@@ -25,12 +29,16 @@ const LATER_PERIODS_MAX: usize = 1024;
 pub struct Meter {
     /// The limit as it last applied. It defines new periods, even after the policy has dropped it.
     pub limit: Limit,
+    /// The plan under which `limit` applied.
+    pub plan: Option<String>,
     /// The open periods, oldest first. There are several only while statements wait for the clock to be confirmed.
     pub periods: Vec<PeriodUsage>,
-    /// The grants with credits left, in the order of their use.
+    /// The grants with credits left, and the expired ones that can still pay for a reservation, in the order of their use.
     pub grants: Vec<Grant>,
-    /// The credits that refunds have returned. They never expire.
-    pub returned: u64,
+    /// The ids of the `grants` that were empty until a refund refilled them.
+    pub refilled: BTreeSet<String>,
+    /// Whether [`super::TypeTotals::balances`] counts this meter, because it had credits when it was stored.
+    pub is_balance_counted: bool,
     /// The sum of the costs that open reservations hold. It affects only admission.
     pub holds: u128,
     /// The unused allowance plus the credits when alerts were last logged.
@@ -50,17 +58,21 @@ pub struct PeriodUsage {
     pub end_ms: u64,
     /// The time zone of the period's days; `None` for UTC.
     pub time_zone: Option<TimeZone>,
+    /// The plan under which `allowance` applied.
+    pub plan: Option<String>,
     /// The allowance.
     pub allowance: u64,
     /// How the period's total was paid for, including what is already in a statement.
     pub paid: Payment,
+    /// The grants that supplied the credits in `paid`, the last used at the end.
+    pub draws: Vec<Draw>,
     /// Whether a reservation was made in the period. Its commit must find the period's bounds and allowance.
     pub was_reserved: bool,
     /// Whether a gateway's peeks are denied, because a cost that it stated did not fit.
     pub is_exhausted: bool,
     /// The total at which the last alert was due. Alerts up to this value are not logged again.
     pub alerted: u64,
-    /// Whether the period is known to have ended, so that changes of the plan no longer affect `allowance`.
+    /// Whether the period is known to have ended, so that changes of the plan no longer affect `plan` and `allowance`.
     pub has_ended: bool,
     /// Whether the period has a statement, so that further sums are a correction.
     pub has_statement: bool,
@@ -75,6 +87,8 @@ pub struct Sums {
     pub admitted: u64,
     /// The refunded cost, which stops at [`REQUESTS_MAX`].
     pub refunded: u64,
+    /// The change of the cost that credits have paid.
+    pub paid_by_credits: i64,
     /// The change of the overage.
     pub overage: i64,
     /// The total by local day, in days since the Unix epoch.
@@ -96,8 +110,26 @@ pub struct MeteredClaim {
     pub held: u64,
 }
 
+/// A cost to bill.
+pub(crate) struct Usage<'a> {
+    pub(super) cost: u64,
+    /// When the usage happened, or its reservation was made, in ms since the Unix epoch.
+    pub(super) at_ms: u64,
+    /// For the commit of an unexpired reservation, the reserved cost, and otherwise 0. Credits that have expired since
+    /// `at_ms` pay at most this much.
+    pub(super) reserved: u64,
+    /// The name of the token that reported the usage.
+    pub(super) author: Option<&'a str>,
+}
+
+impl Usage<'_> {
+    pub(crate) fn new(cost: u64, at_ms: u64) -> Self {
+        Self { cost, at_ms, reserved: 0, author: None }
+    }
+}
+
 /// Subtracts at most `max` from `amount`, and returns what was subtracted.
-fn take(amount: &mut u64, max: u64) -> u64 {
+pub(super) fn take(amount: &mut u64, max: u64) -> u64 {
     let taken = max.min(*amount);
     *amount -= taken;
     taken
@@ -120,11 +152,10 @@ impl Sums {
         self.days.iter().fold(0, |sum, (_, total)| sum.saturating_add(*total))
     }
 
-    /// Adds changes of the total and of the overage on the local `day`. They are negative for a refund.
-    fn add(&mut self, day: u32, total: i64, overage: i64) {
+    /// Adds a change of the total on the local `day`. It is negative for a refund.
+    fn add(&mut self, day: u32, total: i64) {
         let sum = if total < 0 { &mut self.refunded } else { &mut self.admitted };
         *sum = REQUESTS_MAX.min(*sum + total.unsigned_abs());
-        self.overage += overage;
         match self.days.iter_mut().rfind(|(known, _)| *known == day) {
             Some((_, day_total)) => *day_total = day_total.saturating_add(total),
             None if total != 0 => self.days.push((day, total)),
@@ -138,9 +169,11 @@ impl Meter {
         Self {
             last_remaining: limit.requests,
             limit,
+            plan: None,
             periods: Vec::new(),
             grants: Vec::new(),
-            returned: 0,
+            refilled: BTreeSet::new(),
+            is_balance_counted: false,
             holds: 0,
             stated_balance: 0,
             stated_until_ms: 0,
@@ -154,7 +187,7 @@ impl Meter {
 
     /// Returns true if the meter need not be stored.
     pub(super) fn is_empty(&self) -> bool {
-        self.periods.is_empty() && self.grants.is_empty() && self.returned == 0 && self.holds == 0
+        self.periods.is_empty() && self.grants.is_empty() && self.holds == 0
     }
 
     /// Returns [`Self::holds`], which only a soft limit can raise beyond a `u64`.
@@ -164,7 +197,7 @@ impl Meter {
 
     /// Returns the credits that a request can draw at `now_ms`.
     pub(super) fn balance_at(&self, now_ms: u64) -> u64 {
-        self.returned + self.grants.iter().map(|grant| grant.balance_at(now_ms)).sum::<u64>()
+        self.grants.iter().map(|grant| grant.balance_at(now_ms)).sum()
     }
 
     /// Returns how many more credits can be granted or returned. This bounds all sums of credits, so that every statement
@@ -182,26 +215,9 @@ impl Meter {
         self.limit.requests.saturating_sub(used).saturating_add(self.balance_at(now_ms))
     }
 
-    /// Draws at most `max` of the credits that are valid at `now_ms` (rule 15), and returns how many.
-    fn draw_credits(&mut self, max: u64, now_ms: u64) -> u64 {
-        // The grants are sorted by expiry, so those that never expire come last.
-        let expiring_count = self.grants.partition_point(|grant| grant.expires_time.is_some());
-        let (expiring, lasting) = self.grants.split_at_mut(expiring_count);
-
-        let mut drawn = 0;
-        // An expired grant keeps its balance until its expiry is confirmed, but must not be drawn.
-        for grant in expiring.iter_mut().filter(|grant| grant.balance_at(now_ms) > 0) {
-            drawn += take(&mut grant.balance, max - drawn);
-        }
-        drawn += take(&mut self.returned, max - drawn);
-        for grant in lasting {
-            drawn += take(&mut grant.balance, max - drawn);
-        }
-        drawn
-    }
-
-    /// Adopts the limit that applies at `now_ms` (rule 17). Returns true if that has ended the open period.
-    pub(super) fn set_limit(&mut self, limit: &Limit, now_ms: u64) -> bool {
+    /// Adopts the limit and the plan that apply at `now_ms` (rule 17). Returns true if that has ended the open period.
+    pub(super) fn set_limit(&mut self, limit: &Limit, plan: &Option<String>, now_ms: u64) -> bool {
+        self.plan.clone_from(plan);
         let has_new_window = !limit.shares_counter(&self.limit);
         if self.limit != *limit {
             self.limit.clone_from(limit);
@@ -227,6 +243,7 @@ impl Meter {
             period.end_ms = end_ms;
         }
 
+        period.plan.clone_from(plan);
         if period.allowance != limit.requests {
             period.allowance = limit.requests;
             period.is_exhausted = false;
@@ -244,22 +261,30 @@ impl Meter {
         assert!(are_disjoint, "periods overlap: {self:?}");
 
         let mut credits = Credits::with_opening(self.stated_balance);
-        for PeriodUsage { start_ms, end_ms, paid, sums, has_statement, .. } in periods {
+        for PeriodUsage { start_ms, end_ms, paid, draws, sums, has_statement, .. } in periods {
+            let drawn: u64 = draws.iter().map(|draw| draw.amount).sum();
+            assert!(drawn <= paid.credits, "more credits were drawn than paid: {self:?}");
             assert!(start_ms < end_ms || *end_ms == u64::MAX, "a period is empty: {self:?}");
             // After a statement, the sums contain only the correction.
             if !has_statement {
                 assert_eq!(sums.total(), paid.total().cast_signed(), "wrong total: {self:?}");
+                assert_eq!(
+                    sums.paid_by_credits,
+                    paid.credits.cast_signed(),
+                    "wrong credits: {self:?}"
+                );
                 assert_eq!(sums.overage, paid.overage.cast_signed(), "wrong overage: {self:?}");
             }
             credits.add_changes(sums.credits);
         }
-        let balance = self.returned + grants.iter().map(|grant| grant.balance).sum::<u64>();
+        let balance = grants.iter().map(|grant| grant.balance).sum::<u64>();
         assert_eq!(balance, credits.closing, "the credits do not reconcile: {self:?}");
-        let is_live = |grant: &Grant| {
-            grant.state == GrantState::Active && (1..=grant.amount).contains(&grant.balance)
+        let can_pay = |grant: &Grant| match grant.balance {
+            0 => self.holds > 0 && grant.unused() > 0,
+            balance => grant.state == GrantState::Active && balance <= grant.unused(),
         };
-        assert!(grants.iter().all(is_live), "a grant has ended or is overdrawn: {self:?}");
-        let is_ordered = grants.is_sorted_by_key(|grant| grant.expires_time.unwrap_or(u64::MAX));
+        assert!(grants.iter().all(can_pay), "a grant has ended or is overfull: {self:?}");
+        let is_ordered = grants.is_sorted_by_key(order_of_use);
         assert!(is_ordered, "the grants are out of order: {self:?}");
     }
 
@@ -276,7 +301,7 @@ impl Meter {
         record: &BillingRecord,
     ) -> Statement {
         let total = period.sums.total();
-        let Sums { admitted, refunded, overage, days, credits: changes, author } =
+        let Sums { admitted, refunded, paid_by_credits, overage, days, credits: changes, author } =
             mem::take(&mut period.sums);
         let PeriodUsage { start_ms, end_ms, allowance, .. } = *period;
         // The balance of a period before the last statement is no longer known.
@@ -300,10 +325,13 @@ impl Meter {
             end_time: end_ms,
             time_zone: zone.map_or("UTC", TimeZone::name).to_owned(),
             last_date: day_name(calendar::local_day(zone, end_ms - 1)),
+            plan: period.plan.clone(),
             allowance,
             admitted,
             refunded,
             total,
+            paid_by_allowance: total.saturating_sub(paid_by_credits).saturating_sub(overage),
+            paid_by_credits,
             overage,
             days: days.into_iter().map(|(day, total)| (day_name(day), total)).collect(),
             credits,
@@ -318,14 +346,23 @@ pub(crate) struct LoadedMeter<'a> {
     pub(super) meter: &'a mut Meter,
     /// The entries to append to the usage log.
     pub(super) actions: &'a mut Vec<Action>,
+    /// The ids of the finished grants that a refund has moved back into the meter.
+    pub(super) reopened_grants: &'a mut Vec<String>,
     pub(super) account_key: &'a [u8],
     pub(super) view: &'a dyn View,
     pub(super) now_ms: u64,
 }
 
 impl LoadedMeter<'_> {
-    /// Returns the period that contains `at_ms`. If it is not open, reopens it, or creates it between its neighbours.
+    /// Returns the period that contains `at_ms`, after opening it if necessary.
     pub(super) fn period_at(&mut self, at_ms: u64) -> io::Result<&mut PeriodUsage> {
+        let index = self.open_period(at_ms)?;
+        Ok(&mut self.meter.periods[index])
+    }
+
+    /// Returns the index of the period that contains `at_ms`. If it is not open, reopens it, or creates it between its
+    /// neighbours.
+    pub(super) fn open_period(&mut self, at_ms: u64) -> io::Result<usize> {
         // Times in the Raft log are not validated again, and no period can end after the last one.
         let at_ms = at_ms.min(u64::MAX - 1);
 
@@ -338,7 +375,7 @@ impl LoadedMeter<'_> {
             let period = self.load_or_create_period(at_ms, previous_end_ms..next_start_ms)?;
             self.meter.periods.insert(index, period);
         }
-        Ok(&mut self.meter.periods[index])
+        Ok(index)
     }
 
     /// Returns a period that contains `at_ms`, and that lies within the gap between two open periods.
@@ -366,6 +403,7 @@ impl LoadedMeter<'_> {
             start_ms: start_ms.max(earliest_start_ms),
             end_ms: end_ms.min(gap_ms.end),
             time_zone: limit.time_zone.clone(),
+            plan: self.meter.plan.clone(),
             allowance: limit.requests,
             ..PeriodUsage::default()
         })
@@ -410,67 +448,55 @@ impl LoadedMeter<'_> {
                 // The usage remains a correction of that statement, so only the changes of credits move. The period is put back
                 // now, because the current period must end before it.
                 let credits = mem::take(&mut period.sums.credits);
-                moved.push((Payment::default(), Sums { credits, ..Sums::default() }));
+                let sums = Sums { credits, ..Sums::default() };
+                moved.push(PeriodUsage { sums, ..PeriodUsage::default() });
                 self.meter.periods.push(period);
             } else {
-                moved.push((period.paid, period.sums));
+                moved.push(period);
             }
         }
 
-        for (paid, sums) in moved {
+        for PeriodUsage { paid, draws, sums, .. } in moved {
             let period = self.current_period()?;
             period.paid.add(paid);
+            for draw in draws {
+                period.record_draw(&draw.grant, draw.amount);
+            }
+            period.sums.paid_by_credits += sums.paid_by_credits;
+            period.sums.overage += sums.overage;
             period.sums.credits.add_changes(sums.credits);
             // The admitted and refunded costs are added separately, because a statement shows both.
             let today = calendar::local_day(period.time_zone.as_ref(), now_ms);
             let refunded = sums.refunded.cast_signed();
             let admitted = sums.total() + refunded;
-            period.sums.add(today, admitted, sums.overage);
-            period.sums.add(today, -refunded, 0);
+            period.sums.add(today, admitted);
+            period.sums.add(today, -refunded);
         }
         Ok(())
     }
 
-    /// Removes the balance of the grants that have expired by `confirmed_ms` (rule 21).
-    pub(super) fn expire_grants(&mut self, confirmed_ms: u64) -> io::Result<()> {
-        for index in 0..self.meter.grants.len() {
-            let grant = &mut self.meter.grants[index];
-            if let Some(expires_ms) = grant.expires_time
-                && expires_ms <= confirmed_ms
-            {
-                grant.state = GrantState::Expired;
-                let lost = mem::take(&mut grant.balance);
-                // A grant that expires exactly at the end of a period appears in that period's statement.
-                let period = self.period_at(expires_ms - 1)?;
-                period.sums.credits.expired += lost;
-            }
-        }
-        Ok(())
-    }
-
-    /// Bills `cost` in the period of `at_ms`: to its allowance, then to credits, and the rest as overage (rule 15).
-    pub(crate) fn bill(&mut self, cost: u64, at_ms: u64, author: Option<&str>) -> io::Result<()> {
+    /// Bills `usage` in its period: to the allowance, then to credits, and the rest as overage (rule 15).
+    pub(crate) fn bill(&mut self, usage: Usage) -> io::Result<()> {
         // Costs in the Raft log are not validated again.
-        let cost = cost.min(REQUESTS_MAX);
+        let cost = usage.cost.min(REQUESTS_MAX);
         if cost == 0 {
             return Ok(());
         }
 
-        let period = self.period_at(at_ms)?;
+        let period = self.period_at(usage.at_ms)?;
         let previous_total = period.paid.total();
         let unused_allowance = period.allowance.saturating_sub(period.paid.allowance);
         let allowance = cost.min(unused_allowance);
-        let credits = self.meter.draw_credits(cost - allowance, self.now_ms);
+        let credits = self.draw_credits(cost - allowance, &usage)?;
         let covered = allowance + credits;
         // Charges have no limit, but the period's total must remain an exact JSON number.
         let overage_max = REQUESTS_MAX.saturating_sub(previous_total.saturating_add(covered));
         let overage = overage_max.min(cost - covered);
         let paid = Payment { allowance, credits, overage };
 
-        // The balance changes in the current period, even if the usage belongs to an earlier one.
-        self.current_period()?.sums.credits.used += credits;
-        let period =
-            self.add_to_sums(at_ms, paid.total().cast_signed(), overage.cast_signed(), author)?;
+        let period = self.add_to_total(usage.at_ms, paid.total().cast_signed(), usage.author)?;
+        period.sums.paid_by_credits += credits.cast_signed();
+        period.sums.overage += overage.cast_signed();
         period.paid.add(paid);
         Ok(())
     }
@@ -481,48 +507,52 @@ impl LoadedMeter<'_> {
         amount: u64,
         at_ms: u64,
         author: Option<&str>,
-    ) -> io::Result<Payment> {
-        let room = self.meter.credit_room();
-
+    ) -> io::Result<Returned> {
         // A refund reverses the order in which costs are paid.
-        let paid = &mut self.period_at(at_ms)?.paid;
-        let overage = take(&mut paid.overage, amount);
-        let credits = take(&mut paid.credits, room.min(amount - overage));
-        let allowance = take(&mut paid.allowance, amount - overage - credits);
-        let returned = Payment { allowance, credits, overage };
+        let paid = self.period_at(at_ms)?.paid;
+        let amount = amount.min(paid.total());
+        let overage = amount.min(paid.overage);
+        let credits = paid.credits.min(amount - overage);
+        // The refund's entry precedes those of the expiries that it causes.
+        let log_index = self.actions.len();
+        let mut returned = Returned { overage, ..self.return_credits(credits, at_ms)? };
+        if returned.credits == credits {
+            returned.allowance = amount - overage - credits;
+        }
+        returned.unrefunded = amount - returned.total();
         if returned.total() == 0 {
             return Ok(returned);
         }
-        self.add_to_sums(at_ms, -returned.total().cast_signed(), -overage.cast_signed(), author)?;
 
-        // The balance changes in the current period, even if the usage belongs to an earlier one.
-        self.meter.returned += credits;
-        let current = self.current_period()?;
-        current.sums.credits.returned += credits;
-        current.is_exhausted = false;
-        self.actions.push(Action::Refund {
+        let period = self.add_to_total(at_ms, -returned.total().cast_signed(), author)?;
+        period.sums.paid_by_credits -= returned.credits.cast_signed();
+        period.sums.overage -= overage.cast_signed();
+        period.paid.allowance -= returned.allowance;
+        period.paid.credits -= returned.credits;
+        period.paid.overage -= overage;
+        self.current_period()?.is_exhausted = false;
+        let action = Action::Refund {
             limit: self.meter.name().to_owned(),
             amount: returned.total(),
             returned,
             time: at_ms,
             author: author.map(str::to_owned),
-        });
+        };
+        self.actions.insert(log_index, action);
         Ok(returned)
     }
 
-    /// Adds changes of the total and of the overage to the period of `at_ms`, and returns that period. The changes are
-    /// negative for a refund.
-    fn add_to_sums(
+    /// Adds a change of the total to the period of `at_ms`, and returns that period. The change is negative for a refund.
+    fn add_to_total(
         &mut self,
         at_ms: u64,
         total: i64,
-        overage: i64,
         author: Option<&str>,
     ) -> io::Result<&mut PeriodUsage> {
         let now_ms = self.now_ms;
         let period = self.period_at(at_ms)?;
         let day = calendar::local_day(period.time_zone.as_ref(), at_ms);
-        period.sums.add(day, total, overage);
+        period.sums.add(day, total);
         // A change to a period that has ended is attributed to its token.
         if period.end_ms <= now_ms && total != 0 {
             period.sums.author = author.map(str::to_owned);

@@ -8,9 +8,10 @@
 //! - The write that closes a period logs its sums: as a statement the first time, and as a correction afterwards.
 //! - Periods close and grants expire by the confirmed date, whether a tick or a request comes first.
 //! - An account has a row exactly while it has an open period, credits or a hold, and one task at [`Account::due_ms`].
-//! - The open periods of each type are counted in a row of their own, because accounts outlive their policy.
+//! - The open periods and the balances of each type are counted in [`TypeTotals`], because accounts outlive their policy.
 //! - [`Meter::assert_invariants`] lists the invariants of a meter. Debug builds check them at every write.
 
+mod credits;
 mod grant;
 mod meter;
 
@@ -21,11 +22,12 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_primitives::usage::{Action, UsageEntry};
 
 use self::meter::LoadedMeter;
-use super::limiter::{self, CountMode, Counters, Rule};
+use super::limiter::{self, CountMode, Rule};
 use super::reservation::ReservedCounts;
 use super::schedule::Task;
 use super::{calendar, usage_log};
@@ -36,12 +38,13 @@ use crate::format::{
 };
 use crate::object::NamespaceId;
 use crate::outcome::{LimitDecision, Outcome, Rejection};
-use crate::records::OPEN_PERIODS;
-use crate::table::{Table, View, corrupt, read, read_as};
+use crate::table::{Table, View, corrupt, read};
 use crate::{SettingsRecord, Transaction, keys};
 
+pub use credits::Draw;
 pub use grant::FinishedGrant;
 pub(crate) use grant::{change_grant, remove_finished_grant};
+pub(super) use meter::Usage;
 pub use meter::{Meter, MeteredClaim, PeriodUsage, Sums};
 
 /// The stored state that all accounts share.
@@ -60,6 +63,26 @@ impl BillingRecord {
     /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View) -> io::Result<Self> {
         Ok(read(view, Table::Register, keys::BILLING)?.unwrap_or_default())
+    }
+}
+
+/// The stored totals of one type's accounts. They show what a change of its policy would affect.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TypeTotals {
+    /// The number of open periods.
+    pub open_periods: u64,
+    /// The number of identifiers with credits, by limit name. Limits without any are not listed.
+    pub balances: BTreeMap<String, u64>,
+}
+
+impl TypeTotals {
+    /// Reads the totals of a type.
+    ///
+    /// # Errors
+    /// If the view cannot be read or is corrupt.
+    pub fn load(view: &dyn View, namespace: NamespaceId, type_: &str) -> io::Result<Self> {
+        let key = keys::type_totals_key(namespace, type_);
+        Ok(read(view, Table::Register, &key)?.unwrap_or_default())
     }
 }
 
@@ -90,12 +113,23 @@ impl Account {
         Ok(read(view, Table::Cell, &key)?.unwrap_or_default())
     }
 
+    /// Reads the account of a check that consults no metered limit, so that its decision can report those that it skips.
+    pub(super) fn load_skipped(view: &dyn View, check: &Check, rule: &Rule) -> io::Result<Self> {
+        match &check.limits {
+            CheckLimits::Policy(type_) if !rule.skipped.is_empty() => {
+                Self::load(view, check.object.namespace, type_, &check.identifier)
+            }
+            _ => Ok(Self::default()),
+        }
+    }
+
     /// Returns when the next period ends or the next grant expires, in ms since the Unix epoch.
     pub fn due_ms(&self) -> Option<u64> {
         let periods = self.meters.iter().flat_map(|meter| &meter.periods);
         let grants = self.meters.iter().flat_map(|meter| &meter.grants);
         let ends_ms = periods.map(|period| period.end_ms);
-        let expiries_ms = grants.filter_map(|grant| grant.expires_time);
+        let expiries_ms =
+            grants.filter(|grant| grant.balance > 0).filter_map(|grant| grant.expires_time);
         ends_ms.chain(expiries_ms).min()
     }
 
@@ -155,22 +189,24 @@ impl Account {
         let allowed = allows_overage || (!is_exhausted && needed <= available);
 
         let reset_ms = self.period_end_ms(limit, now_ms);
-        let retry_ms = if allowed {
-            now_ms
+        let (reason, retry_ms) = if allowed {
+            (None, now_ms)
         } else if !is_exhausted && needed <= unspent {
             // Only holds prevent the request, and they can end at any moment.
-            reset_ms.min(now_ms.saturating_add(RESERVED_RETRY_MS))
+            let soon_ms = now_ms.saturating_add(RESERVED_RETRY_MS);
+            (Some(DenialReason::OpenReservations), reset_ms.min(soon_ms))
         } else if needed <= limit.requests.saturating_add(balance_at(reset_ms)) {
             // The next period's allowance covers the request, with the credits that are still valid then.
-            reset_ms
+            (Some(DenialReason::InsufficientCredits), reset_ms)
         } else {
-            LimitDecision::NEVER_MS
+            (Some(DenialReason::InsufficientCredits), LimitDecision::NEVER_MS)
         };
 
         let counted = if allowed { cost } else { 0 };
         let remaining = available.saturating_sub(counted).min(REQUESTS_MAX);
         // Only a calendar limit can have credits. They are spent last, so they are the last part of what remains.
         let balance = limit.period.is_some().then_some(balance.min(remaining));
+        let newly_held = if matches!(mode, CountMode::Reserved(_)) { counted } else { 0 };
         LimitDecision {
             allowed,
             is_soft: limit.soft,
@@ -179,6 +215,8 @@ impl Account {
             reset_ms,
             retry_ms,
             balance,
+            held: Some(held.saturating_add(newly_held).min(REQUESTS_MAX)),
+            reason,
         }
     }
 }
@@ -197,6 +235,8 @@ pub(super) struct LoadedAccount<'a> {
     periods: u64,
     /// The entries to append to the usage log.
     pub(super) actions: Vec<Action>,
+    /// The ids of the finished grants that a refund has moved back into their meters.
+    reopened_grants: Vec<String>,
 }
 
 impl<'a> LoadedAccount<'a> {
@@ -221,6 +261,7 @@ impl<'a> LoadedAccount<'a> {
             periods: account.count_periods(),
             account,
             actions: Vec::new(),
+            reopened_grants: Vec::new(),
         };
 
         for index in 0..billed.account.meters.len() {
@@ -231,19 +272,26 @@ impl<'a> LoadedAccount<'a> {
         }
 
         // An expiry or a new period may cause an alert, which must follow the current terms.
-        let now_ms = billed.now_ms;
-        let is_due = billed.due_ms.is_some_and(|due_ms| due_ms <= now_ms);
-        if is_due && let Some(rule) = Rule::load(&tx.rows, namespace, type_, identifier, now_ms)? {
-            for meter in &mut billed.account.meters {
-                if let Some(limit) = rule.find_by_counter(&meter.limit) {
-                    meter.set_limit(limit, now_ms);
-                }
-            }
+        if billed.due_ms.is_some_and(|due_ms| due_ms <= billed.now_ms) {
+            billed.refresh_allowances(&tx.rows)?;
         }
         Ok(billed)
     }
 
-    /// Marks the past periods of the meter at `index` as ended, which makes their allowances final.
+    /// Adopts the allowances and the plan that apply now, which may have changed without a request. It ends no period.
+    pub(super) fn refresh_allowances(&mut self, view: &dyn View) -> io::Result<()> {
+        let Account { type_, meters } = &mut self.account;
+        if let Some(rule) = Rule::load(view, self.namespace, type_, self.identifier, self.now_ms)? {
+            for meter in meters {
+                if let Some(limit) = rule.find_by_counter(&meter.limit) {
+                    meter.set_limit(limit, &rule.terms.plan, self.now_ms);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks the past periods of the meter at `index` as ended, which makes their allowances and plans final.
     fn end_past_periods(&mut self, view: &dyn View, index: usize) -> io::Result<()> {
         let Account { type_, meters } = &mut self.account;
         let meter = &mut meters[index];
@@ -258,6 +306,7 @@ impl<'a> LoadedAccount<'a> {
                 && let Some(limit) = rule.find_by_counter(&meter.limit)
             {
                 period.allowance = limit.requests;
+                period.plan.clone_from(&rule.terms.plan);
             }
             period.has_ended = true;
         }
@@ -286,7 +335,7 @@ impl<'a> LoadedAccount<'a> {
         let mut has_ended = false;
         for meter in &mut self.account.meters {
             if let Some(limit) = rule.find_metered(meter.name()) {
-                has_ended |= meter.set_limit(limit, self.now_ms);
+                has_ended |= meter.set_limit(limit, &rule.terms.plan, self.now_ms);
             }
         }
         has_ended
@@ -309,7 +358,7 @@ impl<'a> LoadedAccount<'a> {
             }
         };
         if let Some(limit) = current {
-            meters[index].set_limit(limit, self.now_ms);
+            meters[index].set_limit(limit, &rule.terms.plan, self.now_ms);
         }
         let mut loaded = self.meter_at(view, index);
         // The balance may have risen since the last write, and must be able to fall again.
@@ -321,6 +370,7 @@ impl<'a> LoadedAccount<'a> {
         LoadedMeter {
             meter: &mut self.account.meters[index],
             actions: &mut self.actions,
+            reopened_grants: &mut self.reopened_grants,
             account_key: &self.key,
             view,
             now_ms: self.now_ms,
@@ -346,13 +396,13 @@ impl<'a> LoadedAccount<'a> {
 
     /// Closes the periods that have ended, appends to the usage log, and stores or removes the row.
     pub(super) fn write(mut self, tx: &mut Transaction) -> io::Result<()> {
+        for id in &self.reopened_grants {
+            grant::delete_reopened(tx, &self.key, id)?;
+        }
         for index in 0..self.account.meters.len() {
             self.meter_at(&tx.rows, index).log_alerts();
             self.close_periods(tx, index)?;
-            let grants = &mut self.account.meters[index].grants;
-            for finished in grants.extract_if(.., |grant| grant.balance == 0) {
-                grant::store_finished(tx, &self.key, finished)?;
-            }
+            self.store_finished_grants(tx, index)?;
             if cfg!(debug_assertions) {
                 self.account.meters[index].assert_invariants();
             }
@@ -368,9 +418,9 @@ impl<'a> LoadedAccount<'a> {
             usage_log::log(tx, &entry)?;
         }
 
+        self.update_type_totals(tx)?;
         self.account.meters.retain(|meter| !meter.is_empty());
         self.reschedule_task(tx)?;
-        self.update_period_count(tx)?;
 
         let is_stored = !self.account.meters.is_empty();
         if is_stored != self.was_stored {
@@ -404,19 +454,42 @@ impl<'a> LoadedAccount<'a> {
         Ok(())
     }
 
-    /// Updates the number of open periods of the account's type.
-    fn update_period_count(&self, tx: &mut Transaction) -> io::Result<()> {
+    /// Updates the numbers of open periods and of balances of the account's type.
+    fn update_type_totals(&mut self, tx: &mut Transaction) -> io::Result<()> {
         let periods = self.account.count_periods();
-        if periods == self.periods {
+        let Account { type_, meters } = &mut self.account;
+        let has_changed = |meter: &Meter| {
+            meter.is_balance_counted != meter.grants.iter().any(|grant| grant.balance > 0)
+        };
+        if periods == self.periods && !meters.iter().any(has_changed) {
             return Ok(());
         }
-        let key = keys::period_count_key(self.namespace, &self.account.type_);
-        let old_count = read_as(&OPEN_PERIODS, &tx.rows, Table::Register, &key)?.unwrap_or(0);
-        let new_count = (old_count + periods).saturating_sub(self.periods);
-        if new_count == 0 {
+
+        let mut totals = TypeTotals::load(&tx.rows, self.namespace, type_)?;
+        totals.open_periods = (totals.open_periods + periods).saturating_sub(self.periods);
+        for meter in meters.iter_mut().filter(|meter| has_changed(meter)) {
+            meter.is_balance_counted = !meter.is_balance_counted;
+            let count = totals.balances.entry(meter.name().to_owned()).or_default();
+            *count = count.saturating_add_signed(if meter.is_balance_counted { 1 } else { -1 });
+        }
+        totals.balances.retain(|_, count| *count > 0);
+
+        let key = keys::type_totals_key(self.namespace, type_);
+        if totals == TypeTotals::default() {
             tx.rows.delete(Table::Register, key);
         } else {
-            tx.rows.put(Table::Register, key, OPEN_PERIODS.encode(&new_count));
+            tx.rows.write(Table::Register, key, &totals);
+        }
+        Ok(())
+    }
+
+    /// Moves the grants that can pay for nothing more from the meter at `index` into rows of their own.
+    fn store_finished_grants(&mut self, tx: &mut Transaction, index: usize) -> io::Result<()> {
+        let meter = &mut self.account.meters[index];
+        let last_end_ms = meter.periods.last().map_or(self.now_ms, |period| period.end_ms);
+        let refundable_until_ms = last_end_ms.saturating_add(LATE_USAGE_MS_MAX);
+        for finished in meter.take_finished_grants(self.now_ms) {
+            grant::store_finished(tx, &self.key, finished, refundable_until_ms)?;
         }
         Ok(())
     }
@@ -484,23 +557,24 @@ pub(crate) fn charge_late(
     // Past usage does not count against the current windows of unmetered limits.
     let mut rule = Rule::for_check(&tx.rows, check, now_ms)?;
     rule.retain_limits(&|limit| limit.metered);
+    let mut counters = limiter::load_counters(tx, check)?;
     // A charge of 0 reports what remains, and is always allowed.
-    let report = |account: &Account| -> ApplyResult<Outcome> {
-        let mut counters = Counters::default();
+    let mut report = |account: &Account| -> ApplyResult<Outcome> {
         let decided =
             rule.decide(&mut counters, account, &Cost::new(0), CountMode::Charged, now_ms)?;
         Ok(Outcome::Checked(decided.decision))
     };
 
     let Some(mut billed) = LoadedAccount::for_check(tx, check, &rule)? else {
-        return report(&NO_ACCOUNT);
+        return report(&Account::load_skipped(&tx.rows, check, &rule)?);
     };
     billed.check_quota(tx)?;
     for limit in rule.metered_limits() {
         let mut loaded = billed.meter(&tx.rows, &rule, limit);
         // A window that was only opened for the decision must not cut off the one that this charge opens.
         loaded.meter.periods.retain(|period| !period.is_unused());
-        loaded.bill(check.cost.for_limit(limit), at_ms.min(now_ms), author)?;
+        let cost = check.cost.for_limit(limit);
+        loaded.bill(Usage { author, ..Usage::new(cost, at_ms.min(now_ms)) })?;
     }
     let outcome = report(&billed.account)?;
     billed.write(tx)?;
@@ -508,11 +582,12 @@ pub(crate) fn charge_late(
 }
 
 /// Ends a reservation's holds, and bills `cost`, or else the reserved cost, like a charge at the time of the reservation
-/// (rules 12 and 13). No quota applies, because the work is done.
+/// (rules 12 and 13). No quota applies, because the work is done. `has_expired` refers to the reservation.
 pub(super) fn settle(
     tx: &mut Transaction,
     part: &mut ReservedCounts,
     cost: Option<&Cost>,
+    has_expired: bool,
     author: Option<&str>,
 ) -> io::Result<()> {
     let Some(type_) = &part.policy else { return Ok(()) };
@@ -521,7 +596,7 @@ pub(super) fn settle(
     }
     // If the policy was deleted, the meters keep their last limits.
     let rule = part.load_rule(tx)?.unwrap_or_default();
-    // The clock may have been set since the reservation was made.
+    // The reservation may have been extended for longer than periods are kept, or the clock may have been set.
     let earliest_ms = tx.now_ms().saturating_sub(LATE_USAGE_MS_MAX);
     let at_ms = part.created_ms.clamp(earliest_ms, tx.now_ms());
 
@@ -530,8 +605,9 @@ pub(super) fn settle(
         let mut loaded = billed.meter(&tx.rows, &rule, limit);
         loaded.meter.holds -= u128::from(*held);
         *held = 0;
-        let actual_cost = limiter::actual_cost(limit, *reserved, cost);
-        loaded.bill(actual_cost, at_ms, author)?;
+        let cost = limiter::actual_cost(limit, *reserved, cost);
+        let reserved = if has_expired { 0 } else { *reserved };
+        loaded.bill(Usage { cost, at_ms, reserved, author })?;
     }
     billed.write(tx)
 }

@@ -10,7 +10,7 @@ use super::{Claims, CountMode, LimitClaim, LoadedCell, ReservationRef, Rule, che
 use crate::Transaction;
 use crate::command::Check;
 use crate::error::ApplyResult;
-use crate::limits::billing::{LoadedAccount, NO_ACCOUNT};
+use crate::limits::billing::{Account, LoadedAccount, NO_ACCOUNT, Usage};
 use crate::outcome::Decision;
 
 /// The result of a check that was allowed or denied.
@@ -91,7 +91,10 @@ impl<'a> Evaluation<'a> {
         let rule = Rule::for_check(&tx.rows, check, now_ms)?;
         let mut loaded = LoadedCell::read(tx, &check.object, &check.identifier)?;
         let billed = LoadedAccount::for_check(tx, check, &rule)?;
-        let account = billed.as_ref().map_or(&NO_ACCOUNT, |billed| &billed.account);
+        let account = match &billed {
+            Some(billed) => &billed.account,
+            None => &Account::load_skipped(&tx.rows, check, &rule)?,
+        };
         let RuleDecision { decision, is_changed } =
             rule.decide(&mut loaded.cell.counters, account, cost, mode, now_ms)?;
         Ok(Self { rule, decision, loaded, is_changed, billed })
@@ -149,7 +152,7 @@ impl<'a> Evaluation<'a> {
         if let Some(mut billed) = self.billed {
             for limit in self.rule.metered_limits() {
                 let mut meter = billed.meter(&tx.rows, &self.rule, limit);
-                meter.bill(cost.for_limit(limit), tx.now_ms(), None)?;
+                meter.bill(Usage::new(cost.for_limit(limit), tx.now_ms()))?;
             }
             billed.write(tx)?;
         }
@@ -170,7 +173,7 @@ impl<'a> Evaluation<'a> {
         }
         if let Some(mut billed) = self.billed {
             // A limit with an estimate of 0 gets a claim too, because the commit may state a cost for it.
-            for limit in self.rule.metered_limits().chain(&self.rule.unchecked) {
+            for limit in self.rule.all_metered_limits().filter(|limit| cost.applies_to(limit)) {
                 let mut meter = billed.meter(&tx.rows, &self.rule, limit);
                 let claim = meter.reserve(cost.for_limit(limit))?;
                 claims.metered.push(claim);

@@ -9,7 +9,8 @@
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::denial::DenialReason;
+use tallykeep_primitives::limit::{Algorithm, Limit};
 
 use super::counter::{self, Counter};
 use super::rule::Rule;
@@ -67,7 +68,12 @@ impl Counters {
             return (decision, changed);
         }
 
-        if cost.max(1) > limit.capacity() {
+        let can_fit = cost.max(1) <= limit.capacity();
+        decision.reason = Some(match limit.algorithm {
+            Algorithm::Concurrency if can_fit => DenialReason::OpenReservations,
+            _ => DenialReason::RateLimited,
+        });
+        if !can_fit {
             decision.retry_ms = LimitDecision::NEVER_MS;
         } else if let Some(counter) = counter {
             // Open reservations can be released at any moment, so the client should not wait for their counts to expire.

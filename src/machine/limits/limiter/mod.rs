@@ -36,7 +36,7 @@ use super::reservation::ReservedCounts;
 use crate::Transaction;
 use crate::cluster::clock::Clock;
 use crate::cluster::quota::KEY_BYTES;
-use crate::command::{CheckLimits, Refund, RefundScope, Reset};
+use crate::command::{Check, CheckLimits, Refund, RefundScope, Reset};
 use crate::error::ApplyResult;
 use crate::keys::{self, Alarm, split_cell};
 use crate::object::{LimiterSize, ObjectRecord, ObjectRef, ObjectState};
@@ -255,6 +255,11 @@ pub(crate) fn extend_reserved(
     loaded.write(tx)
 }
 
+/// Reads a copy of the counters of a check's identifier.
+pub(super) fn load_counters(tx: &Transaction, check: &Check) -> io::Result<Counters> {
+    Ok(LoadedCell::read(tx, &check.object, &check.identifier)?.cell.counters)
+}
+
 /// A limiter cell, loaded for an operation.
 struct LoadedCell<'a> {
     object: &'a ObjectRef,
@@ -427,7 +432,7 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> ApplyResult<Outco
             let mut meter = billed.meter(&tx.rows, rule, limit);
             let returned = meter.refund(amount.for_limit(limit), at_ms, author.as_deref())?;
             requests = requests.max(returned.total());
-            if returned.total() > 0 {
+            if returned.total() > 0 || returned.unrefunded > 0 {
                 unmatched.retain(|name| *name != limit.key());
             }
             metered.insert(limit.key().into_owned(), returned);

@@ -6,6 +6,7 @@ use std::io;
 
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Algorithm, Limit};
 use tallykeep_primitives::terms::{LimitChange, Terms};
 
@@ -25,8 +26,8 @@ use crate::table::View;
 pub struct Rule<'a> {
     /// The limits, even if the identifier is blocked.
     pub limits: Cow<'a, [Limit]>,
-    /// The metered limits that a request names with a cost of 0, but that do not decide it (rule 6).
-    pub unchecked: Vec<Limit>,
+    /// The limits that were removed from `limits`, because they do not decide the request (rules 5, 6 and 18).
+    pub skipped: Vec<Limit>,
     /// Whether the limits are the request's own `config`.
     pub is_config: bool,
     /// The identifier's terms, which `limits` already reflects.
@@ -132,18 +133,15 @@ impl<'a> Rule<'a> {
             rule.retain_limits(&|limit| !limit.metered || cost.applies_to(limit));
         } else {
             // An exhausted limit must not deny a request that uses only other metered limits.
-            let is_unchecked =
-                |limit: &&Limit| cost.applies_to(limit) && cost.for_limit(limit) == 0;
-            rule.unchecked = rule.metered_limits().filter(is_unchecked).cloned().collect();
             rule.retain_limits(&|limit| !limit.metered || cost.for_limit(limit) > 0);
         }
         Ok(rule)
     }
 
-    /// Removes the limits for which `keep` returns false.
+    /// Skips the limits for which `keep` returns false.
     pub(crate) fn retain_limits(&mut self, keep: &dyn Fn(&Limit) -> bool) {
         if !self.limits.iter().all(keep) {
-            self.limits.to_mut().retain(keep);
+            self.skipped.extend(self.limits.to_mut().extract_if(.., |limit| !keep(limit)));
         }
         if let Some(next) = &mut self.next {
             next.retain_limits(keep);
@@ -179,11 +177,14 @@ impl<'a> Rule<'a> {
         self.metered_limits().next().is_some()
     }
 
+    /// Returns the limits that are billed, including skipped ones.
+    pub(super) fn all_metered_limits(&self) -> impl Iterator<Item = &Limit> {
+        self.limits.iter().chain(&self.skipped).filter(|limit| limit.metered)
+    }
+
     /// Returns the metered limit with this name.
     pub fn find_metered(&self, name: &str) -> Option<&Limit> {
-        self.metered_limits()
-            .chain(&self.unchecked)
-            .find(|limit| limit.name.as_deref() == Some(name))
+        self.all_metered_limits().find(|limit| limit.name.as_deref() == Some(name))
     }
 
     /// Returns true if the request has the form of the Durable Objects guide. A reservation never has: such a request may
@@ -262,11 +263,20 @@ impl<'a> Rule<'a> {
         // If the request is allowed, any limit that denies it is soft.
         let would_deny =
             limit_decision.allowed && limits.iter().any(|(_, decision)| !decision.allowed);
-        // A list with one enforced limit would only repeat the combined decision.
-        if matches!(&*limits, [(_, only)] if !only.is_soft) {
+        let mut skipped = Vec::new();
+        if self.all_metered_limits().next().is_some() {
+            // If a block has decided the request, no limit has a decision yet.
+            for limit in self.limits[limits.len()..].iter().chain(&self.skipped) {
+                // A charge of 0 reports what remains, and is always allowed.
+                let (state, _) =
+                    self.evaluate(counters, account, limit, 0, CountMode::Charged, now_ms);
+                skipped.push((limit.name.clone(), state));
+            }
+        } else if matches!(&*limits, [(_, only)] if !only.is_soft) {
+            // A list with one enforced limit would only repeat the combined decision.
             limits = Vec::new();
         }
-        let decision = Decision { limit_decision, limits, would_deny, now_ms };
+        let decision = Decision { limit_decision, limits, skipped, would_deny, now_ms };
         Ok(RuleDecision { decision, is_changed })
     }
 
@@ -321,9 +331,9 @@ impl<'a> Rule<'a> {
         if is_denied {
             // No limit counts a denied request, so each reports what remains without it.
             for (limit, (decision, counter)) in self.limits.iter().zip(&mut results) {
-                let LimitDecision { allowed, retry_ms, .. } = *decision;
+                let LimitDecision { allowed, retry_ms, reason, .. } = *decision;
                 let (uncounted_decision, uncounted_counter) = evaluate(limit, 0);
-                *decision = LimitDecision { allowed, retry_ms, ..uncounted_decision };
+                *decision = LimitDecision { allowed, retry_ms, reason, ..uncounted_decision };
                 *counter = uncounted_counter;
             }
         }
@@ -370,11 +380,12 @@ fn combine_decisions(limits: &NamedDecisions, now_ms: u64) -> LimitDecision {
     let Some(strictest) = LimitDecision::strictest(enforced.clone(), |decision| decision) else {
         return allow_without_limit(now_ms);
     };
+    let reason = enforced.clone().filter_map(|decision| decision.reason).min();
     // The balance is reported even if the strictest limit has none.
     let prepaid = enforced.filter(|decision| decision.balance.is_some());
     let strictest_prepaid = LimitDecision::strictest(prepaid, |decision| decision);
     let balance = strictest_prepaid.and_then(|decision| decision.balance);
-    LimitDecision { balance, ..*strictest }
+    LimitDecision { balance, reason, ..*strictest }
 }
 
 /// Returns the decision on a request to which no enforced limit applies.
@@ -399,6 +410,7 @@ fn deny_until(retry_ms: u64, now_ms: u64) -> LimitDecision {
         remaining: 0,
         reset_ms,
         retry_ms,
+        reason: Some(DenialReason::Blocked),
         ..LimitDecision::default()
     }
 }

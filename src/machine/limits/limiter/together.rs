@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::rule::round_retry_ms;
-use super::{CountMode, Counters, LoadedCell, Rule};
+use super::{CountMode, Counters, Rule, load_counters};
 use crate::Transaction;
 use crate::command::Check;
 use crate::error::catch_rejection;
@@ -65,7 +65,7 @@ pub(crate) fn extend_retry_time(
     }
     let mut cells = Cells::new();
     for check in checks {
-        let mut counters = LoadedCell::read(tx, &check.object, &check.identifier)?.cell.counters;
+        let mut counters = load_counters(tx, check)?;
         // A reservation can end at any moment.
         for stored in &mut counters.0 {
             stored.counter.release_reservations(None);

@@ -95,13 +95,14 @@ pub(super) enum MachineCommand {
     Commit {
         reservation: usize,
         #[arg(key)] cost: Option<Cost>,
+        #[arg(key = "failed", optional)] is_failed: bool,
         #[arg(key)] object: Option<String>,
         #[arg(key)] author: Option<String>,
     },
     /// Releases a reservation.
     Release(usize),
-    /// Extends a reservation.
-    Extend { reservation: usize, #[arg(key = "for")] ttl_ms: u64 },
+    /// Extends a reservation, or renews its original ttl.
+    Extend { reservation: usize, #[arg(key = "for")] ttl_ms: Option<u64> },
     /// Grants `amount` credits to the identifier `u`. If `amount` is omitted, reduces the existing grant to `keep`
     /// credits instead.
     Grant {
@@ -326,9 +327,9 @@ impl Runner {
                 let mode = serde_json::from_value(mode.as_deref().unwrap_or("Check").into())?;
                 Command::One(Operation::Hit(GatewayChecks { checks, mode }))
             }
-            MachineCommand::Commit { reservation, cost, object, author } => {
+            MachineCommand::Commit { reservation, cost, is_failed, object, author } => {
                 let object = object.map(|name| self.namespace.object(&name).id);
-                let settle = self.build_settle(reservation, Settlement::Commit { cost });
+                let settle = self.build_settle(reservation, Settlement::Commit { cost, is_failed });
                 Command::One(Operation::Settle(Settle { object, author, ..settle }))
             }
             MachineCommand::Release(reservation) => {

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use tallykeep_primitives::calendar::BillingPeriod;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::terms::{LimitChange, LimitChanges};
-use tallykeep_primitives::usage::{Grant, Payment};
+use tallykeep_primitives::usage::{Grant, Payment, Returned};
 
 use crate::cluster::token::TokenRecord;
 use crate::limits::billing::{MeteredClaim, PeriodUsage};
@@ -101,8 +102,9 @@ pub(super) fn format_outcome(outcome: &Outcome) -> String {
         Outcome::Reset { existed: false } => "nothing to reset".to_owned(),
         Outcome::Refunded { requests, unmatched, metered } => {
             let unmatched = unmatched.iter().map(|name| format!(", no count of {name}"));
-            let metered =
-                metered.iter().map(|(name, paid)| format!("\n  {name}: {}", format_payment(*paid)));
+            let metered = metered
+                .iter()
+                .map(|(name, returned)| format!("\n  {name}: {}", format_returned(*returned)));
             format!("{requests} given back{}", unmatched.chain(metered).collect::<String>())
         }
         Outcome::Logged { id } => {
@@ -178,26 +180,33 @@ pub(super) fn format_outcome(outcome: &Outcome) -> String {
     }
 }
 
-fn format_decision(Decision { limit_decision, limits, would_deny, now_ms }: &Decision) -> String {
-    let named = limits.iter().map(|(name, limit_decision)| {
-        let name = name.as_deref().unwrap_or("without a name");
-        format!("\n  {name}: {}", format_limit_decision(limit_decision))
-    });
+fn format_decision(decision: &Decision) -> String {
+    let Decision { limit_decision, limits, skipped, would_deny, now_ms } = decision;
     let soft_denial = if *would_deny { ", but a soft limit would deny it" } else { "" };
-    format!(
-        "{now_ms}: {}{soft_denial}{}",
-        format_limit_decision(limit_decision),
-        named.collect::<String>()
-    )
+    let mut text = format!("{now_ms}: {}{soft_denial}", format_limit_decision(limit_decision));
+    // A lone metered limit would only repeat the first line.
+    if matches!(&limits[..], [(_, only)] if only == limit_decision) && skipped.is_empty() {
+        return text;
+    }
+    for (limits, suffix) in [(limits, ""), (skipped, ", skipped")] {
+        for (name, limit_decision) in limits {
+            let name = name.as_deref().unwrap_or("without a name");
+            text += &format!("\n  {name}: {}{suffix}", format_limit_decision(limit_decision));
+        }
+    }
+    text
 }
 
 fn format_state(state: &ReservationState) -> String {
     match state {
         ReservationState::Active => "held".to_owned(),
         ReservationState::Expired => "expired".to_owned(),
-        ReservationState::Committed { cost: None } => "committed as reserved".to_owned(),
-        ReservationState::Committed { cost: Some(cost) } => {
-            format!("committed with {}", serde_json::to_string(cost).unwrap())
+        ReservationState::Committed { cost: None, is_failed: false } => {
+            "committed as reserved".to_owned()
+        }
+        ReservationState::Committed { cost, is_failed } => {
+            let failure = if *is_failed { " after a failure" } else { "" };
+            format!("committed with {}{failure}", serde_json::to_string(cost).unwrap())
         }
         ReservationState::Released => "released".to_owned(),
     }
@@ -219,12 +228,22 @@ pub(super) fn format_reservation(record: &ReservationRecord) -> String {
     let state = format_state(&record.state);
     let parts = parts.collect::<String>();
     let alarm = record.alarm_ms.map_or(String::new(), |alarm_ms| format!(" alarm={alarm_ms}"));
-    format!("{state} expires={}{alarm}{parts}", record.expires_ms)
+    let deadline = format_count("deadline", record.deadline_ms.unwrap_or(0));
+    format!("{state} expires={}{alarm}{deadline}{parts}", record.expires_ms)
 }
 
 fn format_limit_decision(limit_decision: &LimitDecision) -> String {
-    let LimitDecision { allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance } =
+    let LimitDecision { allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance, .. } =
         limit_decision;
+    let held = limit_decision
+        .held
+        .filter(|held| *held > 0)
+        .map_or(String::new(), |held| format!(", {held} held"));
+    // The most common reason is omitted, to keep the lines short.
+    let reason = match limit_decision.reason {
+        None | Some(DenialReason::RateLimited) => String::new(),
+        Some(reason) => format!(" ({reason:?})"),
+    };
     let balance =
         balance.filter(|balance| *balance > 0).map_or(String::new(), |n| format!(", balance {n}"));
     let allowed = if *allowed { "admitted" } else { "refused" };
@@ -232,7 +251,9 @@ fn format_limit_decision(limit_decision: &LimitDecision) -> String {
     let again =
         if is_later { format!(", {}", format_retry("at", *retry_ms)) } else { String::new() };
     let soft = if *is_soft { ", soft" } else { "" };
-    format!("{allowed}, {remaining} of {limit} remain until {reset_ms}{again}{balance}{soft}")
+    format!(
+        "{allowed}{reason}, {remaining} of {limit} remain until {reset_ms}{again}{balance}{held}{soft}"
+    )
 }
 
 fn format_retry(preposition: &str, retry_ms: u64) -> String {
@@ -252,6 +273,14 @@ pub(super) fn format_count(name: &str, count: impl Into<u128>) -> String {
 
 fn format_payment(Payment { allowance, credits, overage }: Payment) -> String {
     format!("allowance={allowance} credits={credits} overage={overage}")
+}
+
+fn format_returned(returned: Returned) -> String {
+    let Returned { allowance, credits, overage, expired, revoked, unrefunded } = returned;
+    format_payment(Payment { allowance, credits, overage })
+        + &format_count("expired", expired)
+        + &format_count("revoked", revoked)
+        + &format_count("unrefunded", unrefunded)
 }
 
 pub(super) fn format_period(PeriodUsage { start_ms, end_ms, paid, .. }: &PeriodUsage) -> String {

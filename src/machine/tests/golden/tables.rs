@@ -11,7 +11,7 @@ use crate::audit::archive::ArchiveRecord;
 use crate::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use crate::cluster::session::SessionRecord;
 use crate::cluster::token::TokenTotals;
-use crate::limits::billing::{Account, BillingRecord, FinishedGrant};
+use crate::limits::billing::{Account, BillingRecord, FinishedGrant, TypeTotals};
 use crate::limits::limiter::Cell;
 use crate::limits::plan::PlanRecord;
 use crate::limits::policy::{PolicyRecord, PolicyTotals};
@@ -131,8 +131,9 @@ impl Runner {
                 let TermsRecord { terms, updated_ms } = codec::decode(value)?;
                 format!("{} updated={updated_ms}", format_terms(&terms))
             }
-            Table::Register if key == "periods" => {
-                crate::records::OPEN_PERIODS.decode(value)?.to_string()
+            Table::Register if key == "type" => {
+                let TypeTotals { open_periods, balances } = codec::decode(value)?;
+                format!("periods={open_periods} balances={balances:?}")
             }
             Table::Register if key == "reservations" => {
                 let ReservationsRecord { reservations, .. } = codec::decode(value)?;
@@ -189,8 +190,7 @@ impl Runner {
             Table::Cell if key.starts_with("account ") => {
                 let Account { type_, meters } = codec::decode(value)?;
                 let shown = meters.iter().flat_map(|meter| {
-                    let sums = format_count("returned", meter.returned)
-                        + &format_count("holds", meter.holds);
+                    let sums = format_count("holds", meter.holds);
                     let sums = sums.strip_prefix(' ').map(str::to_owned);
                     meter
                         .periods
@@ -263,6 +263,10 @@ impl Runner {
                     ",incomplete:false",
                     ",refunded:0",
                     ",overage:0",
+                    ",plan:null",
+                    ",paidByAllowance:0",
+                    ",paidByCredits:0",
+                    ",unrefunded:0",
                     ",returned:0",
                     ",removed:0",
                     ",author:null",
@@ -279,7 +283,7 @@ impl Runner {
     fn format_key(&self, table: Table, key: &[u8]) -> String {
         let number = |at: usize| u64::from_be_bytes(*key[at..].first_chunk().unwrap());
         match table {
-            Table::Register if key.starts_with(b"periods/") => "periods".to_owned(),
+            Table::Register if key.starts_with(b"type/") => "type".to_owned(),
             Table::Register => match (keys::split_policy(key), keys::parse_token_key(key)) {
                 (Some((namespace, type_)), _) if namespace == self.namespace.id() => {
                     format!("policy {type_}")
@@ -304,13 +308,14 @@ impl Runner {
             },
             Table::Object | Table::Cell => self.format_subject(key),
             Table::Alarm => {
-                let kind = ["window", "shard", "usage", "reservation", "head", "task", "key"]
-                    [usize::from(key[0])];
+                let kind =
+                    ["window", "shard", "usage", "reservation", "head", "task", "key", "deadline"]
+                        [usize::from(key[0])];
                 let (at_ms, subject) = keys::split_alarm(key).unwrap();
                 let subject = match kind {
                     "key" => format!("of {}", unpad(&subject[8..])),
                     "task" => format!("{:?}", Task::parse(key).unwrap().0),
-                    "reservation" => self.format_reservation_id(subject),
+                    "reservation" | "deadline" => self.format_reservation_id(subject),
                     _ => self.format_subject(subject),
                 };
                 format!("{kind} {at_ms} {subject}")

@@ -11,40 +11,39 @@
 //!   to remove it. Only a reservation that ends at a very different time has an alarm row instead.
 //! - A reservation's claims are settled at most once. An expired reservation can still be committed until its row is
 //!   removed.
+//! - If its expiry ends a hold, a reservation gets a deadline for a late commit instead. Such reservations have a bound of
+//!   their own, and count against no other.
 //! - A reservation is billed once: by its commit, or when its row is removed if it is charged on expiry.
 //! - The number of rows is bounded, and so is the number of open reservations. Each client may use half of the open
 //!   reservations that the other clients leave free ([`bounds::share`]).
 //! - A tick refunds what an expired reservation has counted. So that refund may depend on when ticks run, unlike other
 //!   outcomes.
 
+mod expiry;
+mod settlement;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds;
-use tallykeep_primitives::codec;
-use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::OnExpiry;
 
-use super::limiter::{Checked, Claims, CountMode, ReservationRef, Rule};
-use crate::Transaction;
+use super::limiter::{self, Checked, Claims, CountMode, ReservationRef, Rule};
 use crate::cluster::clock::Clock;
 use crate::cluster::idempotency::KeyUsage;
-use crate::command::{Check, CheckAll, CheckLimits, Reserve, Settle, Settlement};
+use crate::command::{Check, CheckAll, CheckLimits, Reserve};
 use crate::error::{ApplyError, ApplyResult, catch_rejection};
-use crate::format::{
-    RESERVATION_KEPT_MS, RESERVATION_LATE_MS, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX,
-};
-use crate::keys::{self, Alarm};
-use crate::limits::{billing, limiter};
+use crate::format::{RESERVATIONS_MAX, RESERVATIONS_STORED_MAX};
 use crate::object::{NamespaceId, ObjectId, ObjectRef};
-use crate::outcome::{
-    Decision, NewReservation, Outcome, Rejection, Reservation, ReservationState, TickStats,
-};
+use crate::outcome::{Decision, NewReservation, Outcome, Rejection, Reservation, ReservationState};
 use crate::records::OPEN_RESERVATIONS;
 use crate::table::{Overlay, Table, View, corrupt, read};
+use crate::{Transaction, keys};
+
+pub(crate) use expiry::{expire_due, next_deadline_ms, next_scan_due_ms, remove_abandoned};
+pub(crate) use settlement::settle;
 
 /// The stored record of a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,8 +52,8 @@ pub struct ReservationRecord {
     pub namespace: NamespaceId,
     /// The reservation's limiter, if it has only one.
     pub object: Option<ObjectId>,
-    /// The client that created the reservation. Until it is settled, the reservation counts against that client's
-    /// maximum number of reservations.
+    /// The client that created the reservation. Until it is settled or gets a deadline, the reservation counts against
+    /// that client's maximum number of reservations.
     #[serde(with = "serde_bytes")]
     pub client: [u8; 16],
     /// The reservation's current state.
@@ -62,9 +61,11 @@ pub struct ReservationRecord {
     /// When the reservation expires, in ms of steady time.
     pub expires_ms: u64,
     /// When a tick must next process the reservation, in ms of steady time. While the reservation is active, this is at
-    /// or before its expiry. Afterwards it is the time of its removal. `None` if the reservation has no row in the
-    /// alarm table, because ticks find it by the expiry time in its id.
+    /// or before its expiry. Afterwards it is the time of its removal. `None` if ticks find the reservation by
+    /// the expiry time in its id, or by its deadline.
     pub alarm_ms: Option<u64>,
+    /// If the reservation has expired and is kept for a late commit: when it is removed, in ms since the Unix epoch.
+    pub deadline_ms: Option<u64>,
     /// What the reservation has counted; `None` once it is settled.
     pub open: Option<Unsettled>,
 }
@@ -74,6 +75,10 @@ pub struct ReservationRecord {
 pub struct Unsettled {
     /// What happens to the reserved requests when the reservation expires.
     pub on_expiry: OnExpiry,
+    /// The time to live that the reservation was made with, and that a renewal restores, in ms.
+    pub ttl_ms: u64,
+    /// The limits that the reserved costs name. They cost 0 by default if the work fails.
+    pub named_limits: Vec<String>,
     /// What the reservation has counted, for each of its checks.
     pub parts: Vec<ReservedCounts>,
     /// The value of [`Clock::offset_ms`] when `parts` was written, used to detect that the clock was set back.
@@ -98,10 +103,14 @@ pub struct ReservedCounts {
 /// The stored totals of all reservations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationsRecord {
-    /// Number of stored reservations, including settled ones.
+    /// Number of stored reservations, including settled ones, but not those in `expired`.
     pub reservations: u64,
-    /// Number of unsettled reservations.
+    /// Number of unsettled reservations, except those in `expired`.
     pub open: u64,
+    /// Number of expired reservations that are kept for a late commit.
+    pub expired: u64,
+    /// Number of expired reservations that were ever removed before their deadline, because there were too many.
+    pub dropped: u64,
     /// Number of reservations ever created, which is also the counter in the newest id.
     pub created: u64,
     /// The id from which ticks continue to expire reservations. An active reservation with a smaller id has its own row
@@ -114,6 +123,8 @@ pub struct ReservationsRecord {
     pub removed_id: [u8; 16],
     /// Lower bound for the times of the reservations' alarm rows, in ms of steady time.
     pub from_ms: u64,
+    /// Lower bound for the deadlines of late commits, in ms since the Unix epoch.
+    pub deadlines_from_ms: u64,
 }
 
 /// Decides several checks atomically: all are counted, or none. Creates a reservation if one is requested.
@@ -194,8 +205,15 @@ fn create(
         state: ReservationState::Active,
         expires_ms,
         alarm_ms: None,
+        deadline_ms: None,
         open: Some(Unsettled {
             on_expiry: reserve.on_expiry,
+            ttl_ms: reserve.ttl_ms,
+            named_limits: checks
+                .iter()
+                .flat_map(|check| check.cost.by_name.keys())
+                .cloned()
+                .collect(),
             parts,
             offset_ms: tx.clock().offset_ms,
         }),
@@ -263,85 +281,6 @@ pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> ApplyRes
     }
 }
 
-/// Commits, releases or extends a reservation. Repeating the request changes nothing.
-pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outcome> {
-    let Settle { namespace, object, id, settlement, author } = settle;
-    let mut record =
-        find(&tx.rows, *namespace, *object, id)?.ok_or(Rejection::UnknownReservation)?;
-    let now_ms = tx.steady_ms();
-
-    // A reservation that is due expires first, as if a tick had just run.
-    let is_extension = matches!(settlement, Settlement::Extend { .. });
-    let is_due = record.expires_ms <= now_ms || (is_extension && record.is_past_expiry(tx));
-    if record.state == ReservationState::Active && is_due {
-        expire(tx, id, &mut record)?;
-        tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    }
-    if is_extension && record.state == ReservationState::Expired {
-        return Err(Rejection::ReservationExpired.into());
-    }
-
-    let Some(open) = &mut record.open else {
-        // A settled reservation accepts only a repeat of its settlement.
-        if !settlement.was_applied_to(&record.state) {
-            return Err(Rejection::ReservationSettled.into());
-        }
-        return Ok(Outcome::Settled(record.status(now_ms, tx.clock())));
-    };
-
-    let steps = open.parts.len();
-    match settlement {
-        Settlement::Commit { cost } => {
-            if let Some(cost) = cost {
-                open.validate_cost(cost)?;
-            }
-            tx.run_atomically(steps, |tx| open.settle(tx, cost.as_ref(), author.as_deref()))?;
-            close(tx, id, &mut record, ReservationState::Committed { cost: cost.clone() });
-        }
-        Settlement::Release => {
-            tx.run_atomically(steps, |tx| open.release(tx))?;
-            close(tx, id, &mut record, ReservationState::Released);
-        }
-        Settlement::Extend { ttl_ms } => {
-            let expires_ms = compute_expiry_ms(tx, *ttl_ms);
-            let until_ms = tx.clock().to_unix_ms(expires_ms);
-            tx.run_atomically(steps, |tx| open.extend(tx, until_ms))?;
-            record.expires_ms = expires_ms;
-            // The alarm is moved here only if it is too late. An early alarm is moved by its tick, which is cheaper.
-            let next_visit_ms = record.alarm_ms.unwrap_or(keys::id_time_ms(id));
-            if expires_ms < next_visit_ms {
-                set_alarm(tx, id, &mut record, expires_ms);
-            }
-        }
-    }
-    tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    Ok(Outcome::Settled(record.status(now_ms, tx.clock())))
-}
-
-/// Gives a reservation whose claims are settled its final `state`. The caller writes its row.
-fn close(
-    tx: &mut Transaction,
-    id: &[u8; 16],
-    record: &mut ReservationRecord,
-    state: ReservationState,
-) {
-    record.state = state;
-    record.open = None;
-    tx.reservations.add_to_open_count(&record.client, -1);
-    schedule_removal(tx, id, record);
-}
-
-impl Settlement {
-    /// Returns true if `state` shows that the same settlement was already applied.
-    fn was_applied_to(&self, state: &ReservationState) -> bool {
-        match (self, state) {
-            (Self::Commit { cost }, ReservationState::Committed { cost: before }) => cost == before,
-            (Self::Release, ReservationState::Released) => true,
-            _ => false,
-        }
-    }
-}
-
 impl ReservationRecord {
     /// Returns the reservation's status at the steady time `now_ms`.
     pub fn status(&self, now_ms: u64, clock: &Clock) -> Reservation {
@@ -372,107 +311,6 @@ impl ReservedCounts {
         let Some(type_) = &self.policy else { return Ok(None) };
         Rule::load(&tx.rows, self.object.namespace, type_, &self.identifier, tx.now_ms())
     }
-}
-
-impl Unsettled {
-    /// If the clock was set back, shifts back the reservation's stored times, so that they still match its counters.
-    fn correct_times(&mut self, clock: &Clock) {
-        if let Some(correction) = clock.correction_since(self.offset_ms) {
-            let claims = self.parts.iter_mut().flat_map(|part| &mut part.claims.unmetered);
-            for mark in claims.filter_map(|claim| claim.mark.as_mut()) {
-                correction.apply(&mut mark.until_ms);
-            }
-        }
-        self.offset_ms = clock.offset_ms;
-    }
-
-    /// Rejects the cost of a commit if it does not correspond to the reserved limits.
-    fn validate_cost(&self, cost: &Cost) -> Result<(), Rejection> {
-        for name in cost.by_name.keys() {
-            if !self.parts.iter().any(|part| part.claims.has_limit(name)) {
-                return Err(Rejection::UnknownLimit);
-            }
-        }
-
-        // Limits with different reserved costs have different units, such as tokens and images, so one number cannot
-        // apply to all of them.
-        let is_plain_number = cost.by_name.is_empty() && cost.requests > 0;
-        let mut metered = self.parts.iter().flat_map(|part| &part.claims.metered);
-        if is_plain_number
-            && let Some(first) = metered.next()
-            && metered.any(|claim| claim.reserved != first.reserved)
-        {
-            return Err(Rejection::AmbiguousCost);
-        }
-        Ok(())
-    }
-
-    /// Settles the reservation in each limit, at `cost` or else at the reserved cost.
-    fn settle(
-        &mut self,
-        tx: &mut Transaction,
-        cost: Option<&Cost>,
-        author: Option<&str>,
-    ) -> ApplyResult<()> {
-        self.correct_times(tx.clock());
-        for part in &mut self.parts {
-            limiter::settle_reserved(tx, part, cost)?;
-            billing::settle(tx, part, cost, author)?;
-        }
-        Ok(())
-    }
-
-    /// Settles the reservation at a cost of 0.
-    fn release(&mut self, tx: &mut Transaction) -> ApplyResult<()> {
-        self.settle(tx, Some(&Cost::new(0)), None)
-    }
-
-    /// Keeps the reservation's capacity in concurrency limits until `until_ms`, in ms since the Unix epoch.
-    fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> ApplyResult<()> {
-        self.correct_times(tx.clock());
-        for ReservedCounts { object, identifier, claims, .. } in &mut self.parts {
-            limiter::extend_reserved(tx, object, identifier, &mut claims.unmetered, until_ms)?;
-        }
-        Ok(())
-    }
-}
-
-/// Expires a reservation: refunds what it has counted, unless it is charged on expiry.
-fn expire(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) -> io::Result<()> {
-    if let Some(open) = &mut record.open
-        && open.on_expiry == OnExpiry::Release
-    {
-        // Nothing is charged, so no quota can reject the release.
-        let _ = catch_rejection(open.release(tx))?;
-    }
-    record.state = ReservationState::Expired;
-    schedule_removal(tx, id, record);
-    Ok(())
-}
-
-/// The time from a reservation's initial expiry to its removal, in ms, unless a row in the alarm table schedules the
-/// removal for another time.
-const REMOVED_AFTER_MS: u64 = RESERVATION_KEPT_MS + RESERVATION_LATE_MS;
-
-/// Schedules the removal of a reservation that has just ended; it is kept until then for retried commits. The caller
-/// writes its row.
-fn schedule_removal(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) {
-    let now_ms = tx.steady_ms();
-    let expires_ms = keys::id_time_ms(id);
-    let removed_ms = now_ms.saturating_add(RESERVATION_KEPT_MS);
-    // Nearly all reservations are removed slightly later, in id order. Writing and deleting an alarm row would cost as
-    // much as the reservation itself.
-    let is_near = expires_ms <= removed_ms && now_ms <= expires_ms + RESERVATION_LATE_MS;
-    if record.alarm_ms.is_some() || !is_near {
-        set_alarm(tx, id, record, removed_ms);
-    }
-}
-
-fn set_alarm(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord, at_ms: u64) {
-    if let Some(before_ms) = record.alarm_ms.replace(at_ms) {
-        tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Reservation, before_ms, id));
-    }
-    tx.rows.put(Table::Alarm, keys::alarm(Alarm::Reservation, at_ms, id), Vec::new());
 }
 
 /// Reads a reservation, if it belongs to `namespace` and, if given, to the limiter `object`.
@@ -531,10 +369,15 @@ impl Reservations {
             && own < bounds::share(RESERVATIONS_MAX, others)
     }
 
+    /// Returns the totals for a change, which the batch then writes.
+    fn totals_mut(&mut self) -> &mut ReservationsRecord {
+        self.has_changed = true;
+        &mut self.totals
+    }
+
     /// Returns the number of the next reservation.
     pub(crate) fn next_number(&mut self) -> u64 {
-        self.totals.created += 1;
-        self.has_changed = true;
+        self.totals_mut().created += 1;
         self.totals.created
     }
 
@@ -569,170 +412,4 @@ impl Reservations {
             }
         }
     }
-}
-
-/// Expires due reservations and removes old ones, handling at most about `max` identifiers. Records the result in
-/// `stats`.
-pub(crate) fn expire_due(
-    tx: &mut Transaction,
-    max: usize,
-    stats: &mut TickStats,
-) -> io::Result<()> {
-    let totals = tx.reservations.totals;
-    if totals.reservations == 0 {
-        return Ok(());
-    }
-    let next_ms = tx.steady_ms().saturating_add(1);
-    let mut budget = max;
-
-    // Expire the active reservations whose initial ttl has passed.
-    let due_ids = totals.from_id..keys::min_id_at(next_ms);
-    let from_id = visit_in_id_order(tx, &mut budget, due_ids, |tx, id, record| {
-        if record.alarm_ms.is_some() || record.state != ReservationState::Active {
-            return Ok(1);
-        }
-        expire_if_due(tx, id, record, stats)
-    })?;
-
-    // Remove the reservations that have been kept long enough. This scan must not overtake the first one.
-    let first_kept_id = keys::min_id_at(next_ms.saturating_sub(REMOVED_AFTER_MS));
-    let old_ids = totals.removed_id..first_kept_id.min(from_id);
-    let removed_id = visit_in_id_order(tx, &mut budget, old_ids, |tx, id, record| {
-        if record.alarm_ms.is_some() {
-            return Ok(1);
-        }
-        remove(tx, id, record)
-    })?;
-
-    // Both scans skip the reservations that have an alarm.
-    let from_ms = run_due_alarms(tx, &mut budget, totals.from_ms, stats)?;
-
-    tx.reservations.totals.from_id = from_id;
-    tx.reservations.totals.removed_id = removed_id;
-    tx.reservations.totals.from_ms = from_ms;
-    tx.reservations.has_changed = true;
-    stats.more |= budget == 0;
-    Ok(())
-}
-
-/// Expires or removes the reservations whose alarms are due, from `from_ms` on, until `budget` is used up. Returns the
-/// steady time at which to resume.
-fn run_due_alarms(
-    tx: &mut Transaction,
-    budget: &mut usize,
-    from_ms: u64,
-    stats: &mut TickStats,
-) -> io::Result<u64> {
-    if *budget == 0 {
-        return Ok(from_ms);
-    }
-    let now_ms = tx.steady_ms();
-    let (from, to) = keys::alarm_range(Alarm::Reservation, from_ms, now_ms);
-    for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, *budget)? {
-        let (alarm_ms, id) =
-            keys::split_alarm(&alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
-        let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, id)?;
-        let record = record.ok_or_else(|| corrupt("an alarm refers to a missing reservation"))?;
-        let id = parse_id(id)?;
-        let identifiers = match record.state {
-            ReservationState::Active => expire_if_due(tx, &id, record, stats)?,
-            _ => remove(tx, &id, record)?,
-        };
-        *budget = budget.saturating_sub(identifiers);
-        if *budget == 0 {
-            return Ok(alarm_ms);
-        }
-    }
-    // New alarms are always set for a later time.
-    Ok(now_ms.saturating_add(1))
-}
-
-/// Maximum number of reservation rows that a tick reads at once, because rows can be large.
-const ROWS_AT_ONCE: usize = 256;
-
-/// Calls `visit` for the reservations between two ids, in order, until `budget` is used up. `visit` returns the number
-/// of identifiers that it has handled, which is deducted from `budget`. Returns the id at which to resume.
-fn visit_in_id_order(
-    tx: &mut Transaction,
-    budget: &mut usize,
-    ids: Range<[u8; 16]>,
-    mut visit: impl FnMut(&mut Transaction, &[u8; 16], ReservationRecord) -> io::Result<usize>,
-) -> io::Result<[u8; 16]> {
-    let Range { start: mut from, end: to } = ids;
-    while *budget > 0 && from < to {
-        let limit = ROWS_AT_ONCE.min(*budget);
-        let rows = tx.rows.scan(Table::Reservation, &from, &to, limit)?;
-        let is_last_page = rows.len() < limit;
-        for (id, value) in rows {
-            if *budget == 0 {
-                return Ok(from);
-            }
-            let id = parse_id(&id)?;
-            let record = codec::decode_stored(&value)?;
-            let identifiers = visit(tx, &id, record)?;
-            *budget = budget.saturating_sub(identifiers);
-            from = (u128::from_be_bytes(id) + 1).to_be_bytes();
-        }
-        if is_last_page {
-            return Ok(to);
-        }
-    }
-    Ok(from)
-}
-
-fn parse_id(key: &[u8]) -> io::Result<[u8; 16]> {
-    key.try_into().map_err(|_| corrupt("invalid reservation id"))
-}
-
-/// Expires a reservation if it is due. Otherwise it was extended, and gets an alarm for its new expiry. Returns the number
-/// of identifiers that it has handled.
-fn expire_if_due(
-    tx: &mut Transaction,
-    id: &[u8; 16],
-    mut record: ReservationRecord,
-    stats: &mut TickStats,
-) -> io::Result<usize> {
-    let expires_ms = record.expires_ms;
-    if expires_ms <= tx.steady_ms() {
-        expire(tx, id, &mut record)?;
-        stats.reservations += 1;
-    } else {
-        set_alarm(tx, id, &mut record, expires_ms);
-    }
-    tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    Ok(record.identifier_count())
-}
-
-/// Removes a reservation, which makes an expired one final. Returns the number of identifiers that it has handled.
-fn remove(tx: &mut Transaction, id: &[u8; 16], mut record: ReservationRecord) -> io::Result<usize> {
-    if let Some(alarm_ms) = record.alarm_ms {
-        tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Reservation, alarm_ms, id));
-    }
-    if let Some(open) = &mut record.open {
-        if open.on_expiry == OnExpiry::Charge {
-            // Unmetered limits have already counted the cost, so no quota can reject the commit.
-            let _ = catch_rejection(open.settle(tx, None, None))?;
-        }
-        tx.reservations.add_to_open_count(&record.client, -1);
-    }
-    tx.reservations.add_to_stored_count(-1);
-    tx.rows.delete(Table::Reservation, id.to_vec());
-    Ok(record.identifier_count())
-}
-
-/// Returns when a tick must next visit the reservations in id order, in ms of steady time, or `None` if that is after
-/// `until_ms`.
-pub(crate) fn next_scan_due_ms(
-    view: &dyn View,
-    totals: &ReservationsRecord,
-    until_ms: u64,
-) -> io::Result<Option<u64>> {
-    let next = |from: &[u8; 16], after_ms: u64| -> io::Result<Option<u64>> {
-        let to = keys::min_id_at(until_ms.saturating_sub(after_ms).saturating_add(1));
-        let next = view.scan(Table::Reservation, from, &to, 1)?;
-        Ok(next.first().map(|(id, _)| keys::id_time_ms(id).saturating_add(after_ms)))
-    };
-    let expiry_ms = next(&totals.from_id, 0)?;
-    let removal_ms = next(&totals.removed_id, REMOVED_AFTER_MS)?;
-    Ok(expiry_ms.into_iter().chain(removal_ms).min())
 }

@@ -1,0 +1,188 @@
+//! Commits, releases and extensions of reservations.
+
+use tallykeep_primitives::cost::Cost;
+
+use super::expiry::{delete_deadline, expire, schedule_removal, set_alarm};
+use super::{ReservationRecord, ReservedCounts, Unsettled, compute_expiry_ms, find};
+use crate::cluster::clock::Clock;
+use crate::command::{Settle, Settlement};
+use crate::error::ApplyResult;
+use crate::limits::{billing, limiter};
+use crate::outcome::{Outcome, Rejection, ReservationState};
+use crate::table::Table;
+use crate::{Transaction, keys};
+
+/// Commits, releases or extends a reservation. Repeating the request changes nothing.
+pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outcome> {
+    let Settle { namespace, object, id, settlement, author } = settle;
+    let mut record =
+        find(&tx.rows, *namespace, *object, id)?.ok_or(Rejection::UnknownReservation)?;
+    let now_ms = tx.steady_ms();
+
+    // A reservation that is due expires first, as if a tick had just run.
+    let is_extension = matches!(settlement, Settlement::Extend { .. });
+    let is_due = record.expires_ms <= now_ms || (is_extension && record.is_past_expiry(tx));
+    if record.state == ReservationState::Active && is_due {
+        expire(tx, id, &mut record)?;
+        tx.rows.write(Table::Reservation, id.to_vec(), &record);
+    }
+    if is_extension && record.state == ReservationState::Expired {
+        return Err(Rejection::ReservationExpired.into());
+    }
+
+    let Some(open) = &mut record.open else {
+        // A settled reservation accepts only a repeat of its settlement.
+        if !settlement.was_applied_to(&record.state) {
+            return Err(Rejection::ReservationSettled.into());
+        }
+        return Ok(Outcome::Settled(record.status(now_ms, tx.clock())));
+    };
+
+    let steps = open.parts.len();
+    match settlement {
+        Settlement::Commit { cost, is_failed } => {
+            if let Some(cost) = cost {
+                open.validate_cost(cost)?;
+            }
+            let failed_cost = is_failed.then(|| open.compute_failed_cost(cost.as_ref())).flatten();
+            let actual_cost = failed_cost.as_ref().or(cost.as_ref());
+            let has_expired = record.state == ReservationState::Expired;
+            tx.run_atomically(steps, |tx| {
+                open.settle(tx, actual_cost, has_expired, author.as_deref())
+            })?;
+            let state = ReservationState::Committed { cost: cost.clone(), is_failed: *is_failed };
+            close(tx, id, &mut record, state);
+        }
+        Settlement::Release => {
+            tx.run_atomically(steps, |tx| open.release(tx))?;
+            close(tx, id, &mut record, ReservationState::Released);
+        }
+        Settlement::Extend { ttl_ms } => {
+            let expires_ms = match ttl_ms {
+                Some(ttl_ms) => compute_expiry_ms(tx, *ttl_ms),
+                None => compute_expiry_ms(tx, open.ttl_ms).max(record.expires_ms),
+            };
+            let until_ms = tx.clock().to_unix_ms(expires_ms);
+            tx.run_atomically(steps, |tx| open.extend(tx, until_ms))?;
+            record.expires_ms = expires_ms;
+            // The alarm is moved here only if it is too late. An early alarm is moved by its tick, which is cheaper.
+            let next_visit_ms = record.alarm_ms.unwrap_or(keys::id_time_ms(id));
+            if expires_ms < next_visit_ms {
+                set_alarm(tx, id, &mut record, expires_ms);
+            }
+        }
+    }
+    tx.rows.write(Table::Reservation, id.to_vec(), &record);
+    Ok(Outcome::Settled(record.status(now_ms, tx.clock())))
+}
+
+/// Gives a reservation whose claims are settled its final `state`. The caller writes its row.
+fn close(
+    tx: &mut Transaction,
+    id: &[u8; 16],
+    record: &mut ReservationRecord,
+    state: ReservationState,
+) {
+    record.state = state;
+    record.open = None;
+    match record.deadline_ms.take() {
+        Some(deadline_ms) => {
+            delete_deadline(tx, id, deadline_ms);
+            tx.reservations.add_to_stored_count(1);
+        }
+        None => tx.reservations.add_to_open_count(&record.client, -1),
+    }
+    schedule_removal(tx, id, record);
+}
+
+impl Settlement {
+    /// Returns true if `state` shows that the same settlement was already applied.
+    fn was_applied_to(&self, state: &ReservationState) -> bool {
+        match (self, state) {
+            (
+                Self::Commit { cost, is_failed },
+                ReservationState::Committed { cost: previous_cost, is_failed: was_failed },
+            ) => cost == previous_cost && is_failed == was_failed,
+            (Self::Release, ReservationState::Released) => true,
+            _ => false,
+        }
+    }
+}
+
+impl Unsettled {
+    /// If the clock was set back, shifts back the reservation's stored times, so that they still match its counters.
+    fn correct_times(&mut self, clock: &Clock) {
+        if let Some(correction) = clock.correction_since(self.offset_ms) {
+            let claims = self.parts.iter_mut().flat_map(|part| &mut part.claims.unmetered);
+            for mark in claims.filter_map(|claim| claim.mark.as_mut()) {
+                correction.apply(&mut mark.until_ms);
+            }
+        }
+        self.offset_ms = clock.offset_ms;
+    }
+
+    /// Rejects the cost of a commit if it does not correspond to the reserved limits.
+    fn validate_cost(&self, cost: &Cost) -> Result<(), Rejection> {
+        for name in cost.by_name.keys() {
+            if !self.parts.iter().any(|part| part.claims.has_limit(name)) {
+                return Err(Rejection::UnknownLimit);
+            }
+        }
+
+        // Limits with different reserved costs have different units, such as tokens and images, so one number cannot
+        // apply to all of them.
+        let is_plain_number = cost.by_name.is_empty() && cost.requests > 0;
+        let mut metered = self.parts.iter().flat_map(|part| &part.claims.metered);
+        if is_plain_number
+            && let Some(first) = metered.next()
+            && metered.any(|claim| claim.reserved != first.reserved)
+        {
+            return Err(Rejection::AmbiguousCost);
+        }
+        Ok(())
+    }
+
+    /// Returns the cost of failed work: the `stated` cost, and 0 for the other limits that the reserved costs name. Returns
+    /// `None` if the failure makes no difference.
+    fn compute_failed_cost(&self, stated: Option<&Cost>) -> Option<Cost> {
+        let is_plain_number = stated.is_some_and(|cost| cost.by_name.is_empty());
+        if is_plain_number || self.named_limits.is_empty() {
+            return None;
+        }
+        let mut cost = stated.cloned().unwrap_or_default();
+        for name in &self.named_limits {
+            cost.by_name.entry(name.clone()).or_insert(0);
+        }
+        Some(cost)
+    }
+
+    /// Settles the reservation in each limit, at `cost` or else at the reserved cost.
+    pub(super) fn settle(
+        &mut self,
+        tx: &mut Transaction,
+        cost: Option<&Cost>,
+        has_expired: bool,
+        author: Option<&str>,
+    ) -> ApplyResult<()> {
+        self.correct_times(tx.clock());
+        for part in &mut self.parts {
+            limiter::settle_reserved(tx, part, cost)?;
+            billing::settle(tx, part, cost, has_expired, author)?;
+        }
+        Ok(())
+    }
+
+    /// Settles the reservation at a cost of 0.
+    pub(super) fn release(&mut self, tx: &mut Transaction) -> ApplyResult<()> {
+        self.settle(tx, Some(&Cost::new(0)), false, None)
+    }
+
+    /// Keeps the reservation's capacity in concurrency limits until `until_ms`, in ms since the Unix epoch.
+    fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> ApplyResult<()> {
+        self.correct_times(tx.clock());
+        for ReservedCounts { object, identifier, claims, .. } in &mut self.parts {
+            limiter::extend_reserved(tx, object, identifier, &mut claims.unmetered, until_ms)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,20 @@
+//! Why a request is denied. The state machine and the API share this type.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The reason for a denial. If several apply, the first of them in this order is reported.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum DenialReason {
+    /// The identifier is blocked.
+    Blocked,
+    /// The allowance and the credits of a metered limit do not cover the cost.
+    InsufficientCredits,
+    /// An unmetered limit has no room for the cost.
+    RateLimited,
+    /// Open reservations hold the rest of a metered limit, or fill a concurrency limit.
+    OpenReservations,
+}
