@@ -8,8 +8,9 @@ use serde_json::json;
 
 use tallykeep_primitives::bounded::{Name, TimeMs, TtlMs};
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
-use tallykeep_primitives::usage::Payment;
+use tallykeep_primitives::usage::Returned;
 
 use crate::{Plan, Problem};
 
@@ -71,12 +72,34 @@ pub struct Decision {
     /// the fewest remaining requests.
     #[serde(flatten)]
     pub limit_decision: LimitDecision,
-    /// The decision of each limit, if the check has several or a soft one.
+    /// The decision of each limit, if there are several, or one is soft or metered.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub limits: Vec<NamedLimitDecision>,
     /// Whether the request is allowed only because an unmetered limit is soft.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub would_deny: bool,
+}
+
+impl Decision {
+    /// Returns the limits that are listed to end users: those that took part in the decision, unless that is a single enforced
+    /// limit, which the top-level fields describe.
+    pub fn public_limits(&self) -> &[NamedLimitDecision] {
+        let consulted_count = self.limits.partition_point(|limit| !limit.skipped);
+        match &self.limits[..consulted_count] {
+            [only] if !only.soft => &[],
+            limits => limits,
+        }
+    }
+
+    /// Removes what is meant only for the application, and not for its end users: reasons, holds and other limits.
+    pub fn remove_private_fields(&mut self) {
+        self.limits.truncate(self.public_limits().len());
+        self.limit_decision.reason = None;
+        for limit in &mut self.limits {
+            limit.limit_decision.reason = None;
+            limit.held = None;
+        }
+    }
 }
 
 /// The results of a batch of checks: independent results or, with `atomic`, one combined decision.
@@ -125,6 +148,9 @@ pub struct AppliedLimits {
 pub struct LimitDecision {
     /// Whether the request is allowed.
     pub allowed: bool,
+    /// Why the request is denied: the first reason that applies. `/check` omits it for a `config` of one unnamed fixed window.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<DenialReason>,
     /// The number of further requests that are allowed now.
     pub remaining: u64,
     /// When the limit's full capacity is available again, in ms since the Unix epoch.
@@ -150,6 +176,13 @@ pub struct NamedLimitDecision {
     /// The decision.
     #[serde(flatten)]
     pub limit_decision: LimitDecision,
+    /// The cost that open reservations hold, which `remaining` excludes. Present only for a metered limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub held: Option<u64>,
+    /// Whether the limit took no part in the decision, because the request skips it or the identifier is blocked. Such
+    /// limits are listed last.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skipped: bool,
     /// Whether the limit is soft. It then always allows the request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub soft: bool,
@@ -283,6 +316,9 @@ pub struct Settlement {
     pub action: SettlementAction,
     /// Only for a commit: the actual cost, as in `/reservations/{reservation}/commit`.
     pub cost: Option<Cost>,
+    /// Only for a commit: whether the work failed, as in `/reservations/{reservation}/commit`.
+    #[serde(default)]
+    pub failed: bool,
 }
 
 /// How a reservation ends.
@@ -312,12 +348,15 @@ pub enum SettleResult {
 }
 
 /// The body of `/reservations/{reservation}/commit`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[schemars(example = json!({"cost": 1800}))]
 pub struct Commit {
     /// The actual cost of the request; by default the reserved cost. A JSON object specifies a cost for each limit
     /// name, and can name only limits that were reserved. Omitted limits are charged the reserved cost.
     pub cost: Option<Cost>,
+    /// Whether the work failed. Each limit that the reserved cost names then costs 0, unless `cost` applies to it.
+    #[serde(default)]
+    pub failed: bool,
 }
 
 /// The body of `/reservations/{reservation}/extend`.
@@ -326,7 +365,8 @@ pub struct Commit {
 #[schemars(example = json!({"ttlMs": 30000}))]
 pub struct Extend {
     /// The time from now until the reservation expires, in ms. The server may round this duration up by at most 12.5%.
-    pub ttl_ms: TtlMs,
+    /// Without it, the reservation is renewed for its original `ttlMs`, but never shortened.
+    pub ttl_ms: Option<TtlMs>,
 }
 
 /// A reservation.
@@ -341,9 +381,15 @@ pub struct Reservation {
     pub state: ReservationState,
     /// When the reservation expires, or would have expired, in ms since the Unix epoch.
     pub expires_time: u64,
+    /// The time until the reservation expires, in ms, for clients whose clocks differ. Present only after an extension.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_in_ms: Option<u64>,
     /// The actual cost, if the commit specified one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cost: Option<Cost>,
+    /// Whether the commit reported that the work had failed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failed: bool,
 }
 
 /// The id of a reservation in the documentation's examples.
@@ -355,7 +401,8 @@ pub const EXAMPLE_RESERVATION: &str = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
 pub enum ReservationState {
     /// The reserved cost is counted until the reservation is committed, released or expires.
     Open,
-    /// The reservation timed out. It can still be committed or released for five minutes.
+    /// The reservation timed out. It can still be committed or released: for 35 days from its creation if its expiry has
+    /// ended the hold on a metered limit, and otherwise for five minutes.
     Expired,
     /// The actual cost is counted.
     Committed,
@@ -391,7 +438,7 @@ pub struct RefundResponse {
     pub unmatched: Vec<String>,
     /// What each metered limit has returned, by its name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub metered: BTreeMap<String, Payment>,
+    pub metered: BTreeMap<String, Returned>,
 }
 
 /// The state of a limiter.

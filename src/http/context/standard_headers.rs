@@ -52,10 +52,11 @@ impl StandardHeaders {
             write!(policy, "{comma}{name};q={limit}").expect("writing to a String cannot fail");
             write!(available, "{comma}{name};a={remaining};w={seconds}").expect("as above");
         };
-        if decision.limits.is_empty() {
+        let limits = decision.public_limits();
+        if limits.is_empty() {
             add(None, limit, &decision.limit_decision);
         }
-        for one in decision.limits.iter().filter(|one| !one.soft) {
+        for one in limits.iter().filter(|one| !one.soft) {
             add(one.name.as_deref(), one.limit, &one.limit_decision);
         }
         for (name, value) in [(POLICY, policy), (AVAILABLE, available)] {
@@ -87,6 +88,7 @@ mod tests {
     fn the_ratelimit_and_ratelimit_policy_headers_list_every_limit_except_soft_limits() {
         let limit_decision = |remaining, reset_time, retry_after: Option<u64>| api::LimitDecision {
             balance: None,
+            reason: None,
             allowed: retry_after.is_none(),
             remaining,
             reset_time,
@@ -104,6 +106,8 @@ mod tests {
             name: name.map(Into::into),
             limit,
             limit_decision,
+            held: None,
+            skipped: false,
             soft: name == Some("trial"),
             would_deny: false,
         };

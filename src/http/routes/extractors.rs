@@ -11,6 +11,7 @@ use crate::context::api::{ApiState, ClientApi};
 use crate::context::idempotency::KeyHeader;
 use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::handlers::audit::proof::TargetLog;
+use crate::handlers::limits::check::ResponseForm;
 use crate::handlers::limits::envoy::Call;
 use crate::openapi::operation::Operation;
 use crate::routing::target::Target;
@@ -43,6 +44,7 @@ impl Extractor for HeaderMap {}
 impl Extractor for KeyHeader {}
 impl Extractor for ObjectScope {}
 impl Extractor for Request {}
+impl Extractor for ResponseForm {}
 impl Extractor for Target {}
 impl Extractor for TargetLog {}
 impl Extractor for Uri {}

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
+from uuid import uuid4
 
 import grpc
 import pytest
 
 from examples import Setup
+from tallykeep_testing.installed import InstalledCluster
 
 # grpcio-tools searches sys.path for the .proto files. pytest adds this directory to sys.path.
 RLS, ENVOY = grpc.protos_and_services("ratelimit.proto")
@@ -116,3 +118,14 @@ def test_kuadrant_reservation_is_committed_only_once(channel: grpc.Channel) -> N
     reported = service.Report(RLS.RateLimitRequest(**one, hits_addend=70))
     assert (reported.overall_code, remaining()) == (OK, 0)
     assert service.CheckRateLimit(RLS.RateLimitRequest(**one)).overall_code == OVER
+
+
+def test_kuadrant_commit_of_a_forgotten_reservation_is_not_billed_again(
+    channel: grpc.Channel, installed: InstalledCluster
+) -> None:
+    installed.run("policy", "put", "billed/user", "tokens=100/year,metered")
+    service = KUADRANT_SERVICE.RateLimitServiceStub(channel)
+    one = {"domain": "billed", "descriptors": [descriptor(("user", "acme"))]}
+    with pytest.raises(grpc.RpcError, match="billed already"):
+        service.Commit(KUADRANT.CommitRequest(**one, reservation_id=str(uuid4()), actual_amount=40))
+    assert service.CheckRateLimit(RLS.RateLimitRequest(**one)).statuses[0].limit_remaining == 100

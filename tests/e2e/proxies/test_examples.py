@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable
 from dataclasses import replace
@@ -88,3 +89,15 @@ def test_traefik_adapter_identifies_the_client_by_the_last_forwarded_address(pro
         assert (response.status, response.headers["X-RateLimit-Remaining"]) == (200, left)
     assert send_request(proxy.adapter, headers={"X-Forwarded-For": "10.9.8.7"}).status == 429
     assert send_request(proxy.adapter, headers={"X-Forwarded-For": "10.9.8.6"}).status == 200
+
+
+@pytest.mark.parametrize("proxy", ["caddy", "traefik"], indirect=True)
+def test_denial_under_a_policy_reveals_neither_its_reason_nor_its_limits(
+    proxy: Proxy, setup: Setup, installed: InstalledCluster, client: Client
+) -> None:
+    installed.run("policy", "put", "prepaid", "calls=0/month,metered")
+    use_policy = (r'"type":"\w+","config":\\?\{.*?\}', '"type":"prepaid"')
+    with running(proxy.example, setup, use_policy) as front:
+        denied = client(front.address)
+    assert denied.status == 429
+    assert list(json.loads(denied.body)) == ["allowed", "remaining", "resetTime", "balance"]

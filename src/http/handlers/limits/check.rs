@@ -1,10 +1,12 @@
 //! `POST /check`, `POST /charge`, `POST /refund` and `POST /reset`.
 
 use std::collections::btree_map::{BTreeMap, Entry};
+use std::convert::Infallible;
 use std::{io, iter, slice};
 
-use axum::extract::State;
+use axum::extract::{FromRequestParts, State};
 use axum::http::header::RETRY_AFTER;
+use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::de::DeserializeOwned;
@@ -48,20 +50,45 @@ const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
 /// guide.
 const EXISTED: HeaderName = HeaderName::from_static("x-ratelimit-existed");
 
+/// Which fields the response to a check contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ResponseForm {
+    /// All fields.
+    Full,
+    /// The fields that a proxy may pass on to end users. It requests them with `Prefer: return=minimal` (RFC 7240).
+    Minimal,
+    /// The fields of the Durable Objects guide, whose denials always wait for the end of the window.
+    Guide,
+}
+
+impl<S: Sync> FromRequestParts<S> for ResponseForm {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        let is_minimal = parts.headers.get("prefer").is_some_and(|value| value == "return=minimal");
+        Ok(if is_minimal { Self::Minimal } else { Self::Full })
+    }
+}
+
 /// `POST /check`: checks the limiter in the path, or the limiter for the body's `type` and `identifier`. Without a
 /// `config`, the policy of the `type` applies.
-pub(crate) async fn check(State(api): ApiState, request: WriteRequest) -> HttpResult {
+pub(crate) async fn check(
+    State(api): ApiState,
+    form: ResponseForm,
+    request: WriteRequest,
+) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
     let check = build_check(&scope, body.parse(parse_check)?)?;
     let mut subject = api.tail.capture_subject(&check.object, &check.identifier);
     let type_ = policy_type(&check);
     let is_guide = matches!(&check.limits, CheckLimits::Own(limits)
         if matches!(&limits[..], [limit] if limit.is_basic_fixed_window()));
+    let form = if is_guide { ResponseForm::Guide } else { form };
     let result = api.proposer.check(key, check).await;
     if let Ok(OperationResult { outcome: Outcome::Checked(decision), .. }) = &result {
         tail::mark_would_deny(subject.as_mut_slice(), slice::from_ref(decision));
     }
-    let response = to_check_response(&api, result, type_, is_guide);
+    let response = to_check_response(&api, result, type_, form);
     Ok(tail::attach_subjects(subject, response.into_response()))
 }
 
@@ -74,7 +101,7 @@ pub(crate) async fn charge(State(api): ApiState, request: WriteRequest) -> HttpR
     let result = api.proposer.execute(key, Operation::Charge(charge)).await;
     Ok(tail::attach_subjects(
         subject,
-        to_check_response(&api, result, type_, false).into_response(),
+        to_check_response(&api, result, type_, ResponseForm::Full).into_response(),
     ))
 }
 
@@ -129,11 +156,11 @@ fn to_check_response(
     api: &Api,
     result: Result<OperationResult>,
     type_: Option<String>,
-    is_guide: bool,
+    form: ResponseForm,
 ) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     let decision = to_decision(outcome, type_.as_deref())?;
-    Ok(mark_replayed(decision_response(api.standard_headers, &decision, is_guide)?, replayed))
+    Ok(mark_replayed(decision_response(api.standard_headers, &decision, form)?, replayed))
 }
 
 /// Returns the decision in the outcome of a check or a charge. `type_` is as in [`explain_rejection`].
@@ -314,16 +341,18 @@ fn to_reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResu
     }
 }
 
-/// Builds the response for a decision. `is_guide` is true if the check has the form of the Durable Objects guide, whose
-/// denials always wait for the end of the window, and have no further fields.
+/// Builds the response for a decision.
 fn decision_response(
     standard_headers: Option<StandardHeaders>,
     decision: &Decision,
-    is_guide: bool,
+    form: ResponseForm,
 ) -> HttpResult {
     let mut shown = to_api_decision(decision);
+    if form != ResponseForm::Full {
+        shown.remove_private_fields();
+    }
     if let denial @ api::LimitDecision { allowed: false, .. } = &mut shown.limit_decision
-        && is_guide
+        && form == ResponseForm::Guide
     {
         let wait_ms = denial.reset_time.saturating_sub(decision.now_ms).max(1);
         denial.retry_after = Some(wait_ms.div_ceil(1000));
@@ -371,12 +400,24 @@ pub(crate) fn to_api_decision(decision: &Decision) -> api::Decision {
         let retry_after = retry_after_ms.map(|wait_ms| wait_ms.div_ceil(1000));
         // After a large charge, the reset time may exceed the largest representable date.
         let reset_time = reset_ms.min(TIME_MS_MAX);
-        api::LimitDecision { allowed, remaining, reset_time, retry_after, retry_after_ms, balance }
+        let reason = limit_decision.reason.filter(|_| !allowed);
+        api::LimitDecision {
+            allowed,
+            reason,
+            remaining,
+            reset_time,
+            retry_after,
+            retry_after_ms,
+            balance,
+        }
     };
-    let named = decision.limits.iter().map(|(name, limit_decision)| api::NamedLimitDecision {
+    let all_limits = decision.limits.iter().chain(&decision.skipped).enumerate();
+    let named = all_limits.map(|(index, (name, limit_decision))| api::NamedLimitDecision {
         name: name.clone(),
         limit: limit_decision.limit,
         limit_decision: shown(limit_decision),
+        held: limit_decision.held,
+        skipped: index >= decision.limits.len(),
         soft: limit_decision.is_soft,
         would_deny: limit_decision.is_soft && !limit_decision.allowed,
     });
@@ -391,6 +432,8 @@ pub(crate) fn to_api_decision(decision: &Decision) -> api::Decision {
 mod tests {
     use serde_json::json;
 
+    use tallykeep_primitives::denial::DenialReason;
+
     use super::*;
     use crate::tests::{header, text};
 
@@ -402,22 +445,26 @@ mod tests {
             reset_ms: 1_634_567_890_000,
             retry_ms: 1_634_567_845_001,
             balance: None,
+            held: None,
+            reason: None,
             is_soft: false,
         },
         limits: Vec::new(),
+        skipped: Vec::new(),
         would_deny: false,
         now_ms: 1_634_567_845_001,
     };
 
     fn denial() -> LimitDecision {
         let retry_ms = ALLOWED.limit_decision.reset_ms;
-        LimitDecision { allowed: false, remaining: 0, retry_ms, ..ALLOWED.limit_decision }
+        let reason = Some(DenialReason::RateLimited);
+        LimitDecision { allowed: false, reason, remaining: 0, retry_ms, ..ALLOWED.limit_decision }
     }
 
     #[tokio::test]
     async fn a_denied_check_returns_429_with_retry_after_rounded_up() {
         let denied = Decision { limit_decision: denial(), ..ALLOWED };
-        let response = decision_response(None, &denied, true).unwrap();
+        let response = decision_response(None, &denied, ResponseForm::Guide).unwrap();
         assert_eq!(response.status(), 429);
         assert_eq!(header(&response, "x-ratelimit-limit"), "100");
         assert_eq!(header(&response, "x-ratelimit-remaining"), "0");
@@ -427,13 +474,27 @@ mod tests {
         assert_eq!(text(response).await, body);
     }
 
+    #[tokio::test]
+    async fn a_minimal_response_omits_the_reason_and_the_state_of_metered_limits() {
+        let metered = LimitDecision { held: Some(7), ..denial() };
+        let denied = Decision {
+            limit_decision: metered,
+            limits: vec![(Some("tokens".to_owned()), metered)],
+            skipped: vec![(Some("images".to_owned()), ALLOWED.limit_decision)],
+            ..ALLOWED
+        };
+        let response = decision_response(None, &denied, ResponseForm::Minimal).unwrap();
+        let body = r#"{"allowed":false,"remaining":0,"resetTime":1634567890000,"retryAfter":45,"retryAfterMs":44999}"#;
+        assert_eq!(text(response).await, body);
+    }
+
     #[test]
     fn retry_after_is_at_least_one_second() {
         let reset_ms = ALLOWED.limit_decision.reset_ms;
         for now_ms in [reset_ms - 1, reset_ms, reset_ms + 5_000] {
             let denied = Decision { limit_decision: denial(), now_ms, ..ALLOWED };
-            for is_guide in [true, false] {
-                let response = decision_response(None, &denied, is_guide).unwrap();
+            for form in [ResponseForm::Guide, ResponseForm::Full] {
+                let response = decision_response(None, &denied, form).unwrap();
                 assert_eq!(header(&response, "retry-after"), "1");
             }
         }
@@ -443,12 +504,16 @@ mod tests {
     async fn a_check_that_can_never_be_allowed_returns_429_without_retry_after() {
         let limit_decision = LimitDecision { retry_ms: LimitDecision::NEVER_MS, ..denial() };
         let denied = Decision { limit_decision, ..ALLOWED };
-        let response = decision_response(None, &denied, false).unwrap();
+        let response = decision_response(None, &denied, ResponseForm::Full).unwrap();
         assert_eq!(response.status(), 429);
         assert_eq!(response.headers().get(RETRY_AFTER), None);
-        let body = r#"{"allowed":false,"remaining":0,"resetTime":1634567890000}"#;
+        let body =
+            r#"{"allowed":false,"reason":"rate_limited","remaining":0,"resetTime":1634567890000}"#;
         assert_eq!(text(response).await, body);
-        assert_eq!(header(&decision_response(None, &denied, true).unwrap(), "retry-after"), "45");
+        assert_eq!(
+            header(&decision_response(None, &denied, ResponseForm::Guide).unwrap(), "retry-after"),
+            "45"
+        );
     }
 
     #[tokio::test]
@@ -457,11 +522,11 @@ mod tests {
         let decision = Decision { limit_decision: denial(), limits, ..ALLOWED };
         let body = json!({
             "allowed": false, "remaining": 0, "resetTime": 1_634_567_890_000_u64, "retryAfter": 45,
-            "retryAfterMs": 44_999,
+            "retryAfterMs": 44_999, "reason": "rate_limited",
             "limits": [
                 {"name": null, "limit": 100, "allowed": true, "remaining": 95, "resetTime": 1_634_567_890_000_u64},
                 {"name": "day", "limit": 100, "allowed": false, "remaining": 0, "resetTime": 1_634_567_890_000_u64,
-                    "retryAfter": 45, "retryAfterMs": 44_999},
+                    "retryAfter": 45, "retryAfterMs": 44_999, "reason": "rate_limited"},
             ],
         });
         assert_eq!(serde_json::to_value(to_api_decision(&decision)).unwrap(), body);

@@ -169,8 +169,12 @@ impl AtomicRequest {
         } else {
             decisions.iter().map(|decision| check::to_check_result(decision, false)).collect()
         };
+        let mut decision = api::Decision { would_deny, ..check::to_api_decision(deciding) };
+        // The check with the longest wait need not have the first reason.
+        decision.limit_decision.reason =
+            decisions.iter().filter_map(|one| one.limit_decision.reason).min();
         let shown = AtomicDecision {
-            decision: api::Decision { would_deny, ..check::to_api_decision(deciding) },
+            decision,
             results,
             policies: Vec::new(),
             reservation: reservation.map(|NewReservation { id, expires_ms }| {
@@ -223,20 +227,21 @@ pub(crate) async fn commit(
     body: Payload,
 ) -> HttpResult {
     // Nothing is required, so the body may be missing.
-    let cost = match body.bytes() {
-        [] => None,
+    let api::Commit { cost, failed } = match body.bytes() {
+        [] => api::Commit::default(),
         // Ignoring a misspelled `cost` would irreversibly charge the reserved cost.
-        _ => body.parse_strict::<api::Commit>()?.cost,
+        _ => body.parse_strict()?,
     };
-    settle(&api, scope, &uri, Settlement::Commit { cost }).await
+    let settlement = Settlement::Commit { cost, is_failed: failed };
+    Ok(json_response(&settle(&api, scope, &uri, settlement).await?))
 }
 
 /// `POST /reservations/{reservation}/release`: refunds the whole reserved cost.
 pub(crate) async fn release(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
-    settle(&api, scope, &uri, Settlement::Release).await
+    Ok(json_response(&settle(&api, scope, &uri, Settlement::Release).await?))
 }
 
-/// `POST /reservations/{reservation}/extend`: sets a new expiry time.
+/// `POST /reservations/{reservation}/extend`: sets a new expiry time, or renews the original ttl.
 pub(crate) async fn extend_reservation(
     State(api): ApiState,
     scope: ObjectScope,
@@ -244,7 +249,10 @@ pub(crate) async fn extend_reservation(
     body: Payload,
 ) -> HttpResult {
     let api::Extend { ttl_ms } = body.parse_strict()?;
-    settle(&api, scope, &uri, Settlement::Extend { ttl_ms: ttl_ms.get() }).await
+    let settlement = Settlement::Extend { ttl_ms: ttl_ms.map(|ttl_ms| ttl_ms.get()) };
+    let mut extended = settle(&api, scope, &uri, settlement).await?;
+    extended.expires_in_ms = Some(extended.expires_time.saturating_sub(api.cluster.now_ms()));
+    Ok(json_response(&extended))
 }
 
 /// `POST /settle/batch`: commits or releases several reservations, independently.
@@ -275,21 +283,28 @@ pub(crate) async fn settle_batch(
 
 /// Parses an item of `/settle/batch`, and returns the reservation's id with the settlement.
 fn parse_settlement(item: &[u8]) -> Result<([u8; 16], Settlement)> {
-    let api::Settlement { reservation, action, cost } = parse_strict(item)?;
-    let settlement = match (action, cost) {
-        (SettlementAction::Commit, cost) => Settlement::Commit { cost },
-        (SettlementAction::Release, None) => Settlement::Release,
-        (SettlementAction::Release, Some(_)) => {
-            return Err(Error::invalid_field("cost: not allowed with the action release"));
+    let api::Settlement { reservation, action, cost, failed } = parse_strict(item)?;
+    let settlement = match action {
+        SettlementAction::Commit => Settlement::Commit { cost, is_failed: failed },
+        SettlementAction::Release if cost.is_none() && !failed => Settlement::Release,
+        SettlementAction::Release => {
+            let field = if failed { "failed" } else { "cost" };
+            let message = format!("{field}: not allowed with the action release");
+            return Err(Error::invalid_field(message));
         }
     };
     Ok((parse_id(&reservation)?, settlement))
 }
 
-async fn settle(api: &Api, scope: ObjectScope, uri: &Uri, settlement: Settlement) -> HttpResult {
+async fn settle(
+    api: &Api,
+    scope: ObjectScope,
+    uri: &Uri,
+    settlement: Settlement,
+) -> Result<api::Reservation> {
     let id = authorize_path(api, &scope, uri).await?;
     let executed = api.proposer.execute(None, build_settlement(&scope, id, settlement)).await?;
-    Ok(json_response(&to_settled(id, executed.outcome)?))
+    to_settled(id, executed.outcome)
 }
 
 fn build_settlement(scope: &ObjectScope, id: [u8; 16], settlement: Settlement) -> Operation {
@@ -358,12 +373,20 @@ fn unknown_reservation() -> Error {
 /// Converts a reservation of the state machine to its API representation.
 fn to_api_reservation(id: [u8; 16], reservation: Reservation) -> api::Reservation {
     let Reservation { state, expires_ms } = reservation;
+    let failed = matches!(state, ReservationState::Committed { is_failed: true, .. });
     let (state, cost) = match state {
         ReservationState::Active => (api::ReservationState::Open, None),
         ReservationState::Expired => (api::ReservationState::Expired, None),
-        ReservationState::Committed { cost } => (api::ReservationState::Committed, cost),
+        ReservationState::Committed { cost, .. } => (api::ReservationState::Committed, cost),
         ReservationState::Released => (api::ReservationState::Released, None),
     };
     let reservation = Uuid::from_bytes(id).to_string();
-    api::Reservation { reservation, state, expires_time: expires_ms, cost }
+    api::Reservation {
+        reservation,
+        state,
+        expires_time: expires_ms,
+        expires_in_ms: None,
+        cost,
+        failed,
+    }
 }

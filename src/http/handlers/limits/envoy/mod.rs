@@ -138,28 +138,36 @@ pub(crate) async fn reserve(api: ClientApi, scope: ObjectScope, call: Call) -> R
 }
 
 /// Kuadrant's `Commit`: sets the actual amount of a reservation. If the reservation is unknown, the amount is counted
-/// as in [`report_cost`].
+/// as in [`report_cost`], unless that could bill it twice.
 pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call) -> Response {
     let api = &*api;
     let scope = &scope;
     grpc::serve_unary(call, |request: CommitRequest| async move {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = request;
+        let request = request_with_cost(domain, descriptors, actual_amount);
         if let Ok(id) = Uuid::try_parse(&reservation_id) {
             let cost = Some(Cost::new(actual_amount.min(REQUESTS_MAX)));
             let settle = Settle {
                 namespace: scope.namespace.id(),
                 object: None,
                 id: id.into_bytes(),
-                settlement: Settlement::Commit { cost },
+                settlement: Settlement::Commit { cost, is_failed: false },
                 author: scope.restrictions.token_name(),
             };
             match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
                 Outcome::Settled(_) => return Ok(CommitResponse { reservation_released: true }),
-                Outcome::Rejected(Rejection::UnknownReservation) => {}
+                Outcome::Rejected(unknown @ Rejection::UnknownReservation) => {
+                    // An unsettled reservation of a metered limit would still be stored, so this is a repeat.
+                    if find_rules(api, scope, &request, HITS_MAX, true)
+                        .await?
+                        .include_metered_limit()
+                    {
+                        return Err(error::from_rejection(unknown));
+                    }
+                }
                 other => return Err(error::from_outcome(&other)),
             }
         }
-        let request = request_with_cost(domain, descriptors, actual_amount);
         decide_request(api, scope, None, &request, GatewayMode::Report).await?;
         Ok(CommitResponse { reservation_released: false })
     })

@@ -34,6 +34,8 @@ struct Rule {
     refund: u64,
     /// The enforced limits, which the response reports.
     limits: Vec<limit::Limit>,
+    /// Whether any limit is metered, even a soft one.
+    is_metered: bool,
 }
 
 impl Rules {
@@ -55,10 +57,11 @@ impl Rules {
             let cost = descriptor.hits_addend.unwrap_or((*hits_addend).max(1).into());
             let cost = cost.min(REQUESTS_MAX);
             let (cost, refund) = if descriptor.is_negative_hits { (0, cost) } else { (cost, 0) };
-            let rule = |type_: &str, identifier: String, source, limits| {
+            let rule = |type_: &str, identifier: String, source, applied: &limiter::Rule| {
                 let object = scope.limiter(Some(type_), &identifier);
                 let check = Check { object, identifier, cost: Cost::new(cost), limits: source };
-                Rule { check, refund, limits }
+                let limits = applied.enforced_limits().cloned().collect();
+                Rule { check, refund, limits, is_metered: applied.is_metered() }
             };
             let entries = descriptor.entries.iter().map(|one| (&one.key[..], &one.value[..]));
             let entries: Vec<_> = entries.collect();
@@ -74,13 +77,13 @@ impl Rules {
                     &type_,
                     descriptor::to_identifier(&values),
                     source,
-                    limits.to_vec(),
+                    &limiter::Rule::from_config(&limits),
                 ));
             } else {
                 for found in tree.find(domain, &entries) {
-                    if let Some(limits) = effective_limits(view, namespace, &found, now_ms)? {
+                    if let Some(applied) = load_effective_rule(view, namespace, &found, now_ms)? {
                         let source = CheckLimits::Policy(found.type_.to_owned());
-                        rules.push(rule(found.type_, found.identifier, source, limits));
+                        rules.push(rule(found.type_, found.identifier, source, &applied));
                     }
                 }
             }
@@ -96,6 +99,11 @@ impl Rules {
     /// Returns true if every descriptor has at least one rule.
     pub(super) fn cover_all_descriptors(&self) -> bool {
         self.by_descriptor.iter().all(|rules| !rules.is_empty())
+    }
+
+    /// Returns true if any rule bills the request.
+    pub(super) fn include_metered_limit(&self) -> bool {
+        self.by_descriptor.iter().flatten().any(|rule| rule.is_metered)
     }
 
     pub(super) fn checks(&self) -> impl Iterator<Item = &Check> {
@@ -142,19 +150,18 @@ fn limit_override(descriptor: &Descriptor) -> Option<Limits> {
     Some(limit.into())
 }
 
-/// Returns the enforced limits of a policy for an identifier, or `None` if it has neither limits nor a block.
-fn effective_limits(
+/// Returns the rule of a policy for an identifier, or `None` if it has neither limits nor a block.
+fn load_effective_rule(
     view: &dyn View,
     namespace: NamespaceId,
     PolicyMatch { type_, identifier }: &PolicyMatch,
     now_ms: u64,
-) -> io::Result<Option<Vec<limit::Limit>>> {
+) -> io::Result<Option<limiter::Rule<'static>>> {
     let Some(rule) = limiter::Rule::load(view, namespace, type_, identifier, now_ms)? else {
         // The policy has just been removed. The state machine will report this, and the request is matched again.
-        return Ok(Some(Vec::new()));
+        return Ok(Some(limiter::Rule::default()));
     };
-    Ok((rule.is_blocked() || !rule.limits.is_empty())
-        .then(|| rule.enforced_limits().cloned().collect()))
+    Ok((rule.is_blocked() || !rule.limits.is_empty()).then_some(rule))
 }
 
 fn response_code(is_allowed: bool) -> i32 {
