@@ -126,11 +126,11 @@ function termsTable(terms, remove) {
 
 function creditsTable(credits, revoke) {
   return staticTable("Credits, in the order of use", credits, [
-    { title: "Grant", cell: ({ id }) => (id ? safeText(id) : h("em", {}, "Returned by refunds")) },
+    { title: "Grant", cell: ({ id }) => safeText(id) },
     { title: "Limit", cell: ({ limit }) => safeText(limit) },
     ...["Amount", "Balance"].map((title) => numberColumn(title)),
     { title: "Expires", kind: "brief", cell: ({ expiresTime }) => (expiresTime ? timeTag(expiresTime) : NONE) },
-    { title: "Actions", cell: (row) => row.id && button("Revoke…", () => revoke(row), "danger") },
+    { title: "Actions", cell: (row) => button("Revoke…", () => revoke(row), "danger") },
   ]);
 }
 
@@ -163,8 +163,12 @@ function periodsTable(name, periods) {
   const usage = staticTable("Usage by period", periods, [
     ...dates,
     { title: "Status", cell: ({ status, incomplete }) => (incomplete ? `${status}, incomplete` : status) },
+    { title: "Plan", cell: ({ plan }) => (plan ? safeText(plan) : NONE) },
     numberColumn("Allowed", "admitted"),
-    ...["Refunded", "Total", "Overage", "Corrections", "Allowance"].map((title) => numberColumn(title)),
+    ...["Refunded", "Total"].map((title) => numberColumn(title)),
+    numberColumn("From allowance", "paidByAllowance"),
+    numberColumn("From credits", "paidByCredits"),
+    ...["Overage", "Corrections", "Allowance"].map((title) => numberColumn(title)),
     { title: "By day", cell: (row) => h("details", {}, h("summary", {}, `Days in ${row.timeZone}`), dayList(row)) },
   ]);
   const balances = periods.filter(({ credits }) => credits).map((period) => ({ ...period, ...period.credits }));

@@ -102,7 +102,7 @@ async function searchBinding(binding, query, signal) {
     const customer = { binding, type, identifier };
     const [terms, credits] = await Promise.all([
       policy && get("terms", customer),
-      type ? get("grants", customer).then(listCredits) : [],
+      type ? get("grants", customer).then(({ grants }) => grants) : [],
     ]);
     const countDenials = (isSoft) =>
       denied.find(({ id, wouldDeny = false }) => id === limiter.id && wouldDeny === isSoft)?.deniedMin ?? 0;
@@ -116,12 +116,6 @@ async function searchBinding(binding, query, signal) {
     for (const one of await Promise.all(paths.splice(0, CONCURRENCY).map(lookUp))) found.set(one.limiter.id, one);
   }
   return { found: [...found.values()], isTruncated: Boolean(usage.cursor), isSampled: Boolean(sample.cursor) };
-}
-
-/** Lists the grants and the returned credits, which have no id, in the order of their use. */
-function listCredits({ grants, returned }) {
-  const balances = Object.entries(returned).map(([limit, balance]) => ({ limit, balance }));
-  return [...grants.filter((one) => one.expiresTime), ...balances, ...grants.filter((one) => !one.expiresTime)];
 }
 
 function typeForm({ identifier, type }) {

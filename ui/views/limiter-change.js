@@ -5,6 +5,13 @@ import { confirmChange, subject } from "../change.js";
 import { field, numberInput, readTime, select, textInput, timeInput } from "../dom.js";
 import { escapeText, formatCount } from "../format.js";
 
+/** The parts of a refund that the customer cannot spend again, by their field in the response. */
+const REFUND_LOSSES = Object.entries({
+  expired: "returned to expired grants, and cannot be used",
+  revoked: "returned to revoked grants, and cannot be used",
+  unrefunded: "could not be refunded, because too many grants are involved",
+});
+
 const amountInput = (value) => numberInput("amount", value, { required: true });
 const limiterPath = (binding, id, route) => `do/${encodePath(binding, "id", id, route)}`;
 
@@ -12,6 +19,16 @@ const limiterPath = (binding, id, route) => `do/${encodePath(binding, "id", id, 
 function limitSelect(limits, ...first) {
   const names = [...new Set(limits.map(({ name }) => name).filter(Boolean))];
   return select({ name: "limit" }, [...first, ...names.map((name) => [name, escapeText(name)])]);
+}
+
+function describeRefund({ refunded, metered = {} }) {
+  const losses = Object.entries(metered).flatMap(([name, amounts]) =>
+    REFUND_LOSSES.filter(([key]) => amounts[key] > 0).map(
+      ([key, text]) => `${formatCount(amounts[key])} of “${escapeText(name)}” ${text}.`,
+    ),
+  );
+  if (refunded === 0 && losses.length === 0) return "Nothing was left to refund.";
+  return [`${formatCount(refunded)} refunded.`, ...losses].join(" ");
 }
 
 /** Asks the user for an amount, and refunds it. Without `type`, the node cannot find metered counts. */
@@ -32,8 +49,7 @@ export function confirmRefund({ binding, id, type, limits }, identifier, status,
       const path = limiterPath(binding, id, "refund");
       const number = amount.valueAsNumber;
       const body = { type, identifier, amount: limit.value ? { [limit.value]: number } : number };
-      const { refunded } = await postJson(path, body, { key: `${key}-${limit.selectedIndex}-${number}` });
-      return refunded === 0 ? "Nothing was left to refund." : `${formatCount(refunded)} refunded.`;
+      return describeRefund(await postJson(path, body, { key: `${key}-${limit.selectedIndex}-${number}` }));
     },
   });
 }

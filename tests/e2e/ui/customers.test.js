@@ -91,7 +91,7 @@ test("searching for a customer shows their limits, denial reason and past billin
   assert.match(await jobs.locator(".health").textContent(), /^Within all limits/);
   await jobs.getByText("18 in the last 31 days").waitFor();
   await jobs.getByText("Billing periods").click();
-  const periods = JOBS.toReversed().map((total) => ["closed", total, 0, total, 0, 0, 10]);
+  const periods = JOBS.toReversed().map((total) => ["closed", "–", total, 0, total, total, 0, 0, 0, 10]);
   await waitForRows(jobs.locator("details"), periods, 2);
   await waitForRows(page.getByRole("table", { name: "without usage" }), [["login", "RATE_LIMITER", "5 per minute"]]);
   await checkLayoutsAndClose(page, "customer");
@@ -147,6 +147,7 @@ test("the usage view lists customers by the percentage of their allowance used, 
   );
   await page.getByRole("link", { name: "globex" }).click();
   await page.locator(".pill", { hasText: "pro" }).waitFor();
+  await waitForRows(page.locator(".card details"), [["open", "pro", 850]], 2);
   await page.goBack();
   await page.getByLabel("Used").selectOption("90");
   await page.getByRole("button", { name: "Filter" }).click();
@@ -271,14 +272,9 @@ test("the customer view shows the updated credit balance after a grant, a revoca
   await dialog.getByLabel("Limit").selectOption("tokens");
   await dialog.getByLabel("Amount").fill("8");
   await press(dialog, "Refund");
-  await page.getByText("8 refunded.").waitFor();
-  // The customer was 5 tokens over the limit. The refund of 8 cancels that excess, and returns the other 3 as credits.
-  // The grant `pi_2` is listed first, because credits that expire are spent first.
-  await waitForRows(table("Credits, in"), [
-    ["pi_2", "tokens", 7, 7],
-    ["Returned by refunds", "tokens", "–", 3],
-  ]);
-  assert.equal(await page.getByRole("button", { name: "Revoke…" }).count(), 1);
+  // The refund cancels the overage of 5. The other 3 were paid by `pi_1`, which has been revoked.
+  await page.getByText("8 refunded. 3 of “tokens” returned to revoked grants, and cannot be used.").waitFor();
+  await waitForRows(table("Credits, in"), [["pi_2", "tokens", 7, 7]]);
 
   // Mark the billing periods as `incomplete` in the response. A real node does so only after a restore from backup.
   await page.route("**/usage?*", async (route) => {
@@ -292,14 +288,14 @@ test("the customer view shows the updated credit balance after a grant, a revoca
     table("Limits"),
     [
       [0, 8],
-      [10, 10],
+      [7, 7],
       ["–", 9],
     ],
     2,
   );
   await page.getByText("Billing periods for tokens (incomplete after a restore)").click();
-  await waitForRows(table("Usage by period"), [["open, incomplete", 35, 8, 27, 0, 0, 10]], 2);
-  await waitForRows(table("Credits by period"), [[0, 57, 3, 20, 0, 30, 10]], 2);
+  await waitForRows(table("Usage by period"), [["open, incomplete", "–", 35, 8, 27, 10, 17, 0, 0, 10]], 2);
+  await waitForRows(table("Credits by period"), [[0, 57, 3, 20, 0, 33, 7]], 2);
   await table("Usage by period").getByText("Days in UTC").click();
   const { days } = (await get("/usage?type=llm")).periods.find(({ limit }) => limit === "tokens");
   assert.deepEqual(
