@@ -9,7 +9,7 @@ from fastapi.responses import JSONResponse
 
 from tallykeep import OutageError, RequestError
 
-from . import completions, customers, notices, payments
+from . import completions, customers, jobs, notices, payments
 from .services import cluster
 
 
@@ -23,7 +23,7 @@ async def run_services(_: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(title="Model API", lifespan=run_services)
-for module in (customers, completions, payments, notices):
+for module in (customers, completions, jobs, payments, notices):
     app.include_router(module.router)
 
 

@@ -54,18 +54,18 @@ async def sign_up(request: SignUp) -> dict[str, str]:
 
 @router.get("/account")
 async def show_account(customer: Customer) -> dict[str, Any]:
-    """Returns the plan, and the tokens that are neither used nor held by running calls."""
+    """Returns the plan, the tokens that can be spent, and those that unfinished jobs hold."""
     terms = await cluster.get_terms(customer, TYPE)
     decision = await cluster.check(customer, TYPE, cost=0)
     if not decision.counted:
         raise HTTPException(503, "Billing is unavailable.")
-    # The decision for a blocked customer lists no limits.
-    tokens = next((limit for limit in decision.limits if limit.name == "tokens"), None)
+    (tokens,) = (limit for limit in decision.limits if limit.name == "tokens")
     return {
         "plan": terms["plan"],
         "pending_plan": terms["pendingPlan"],
-        "remaining": tokens.remaining if tokens else 0,
-        "credits": tokens.balance if tokens else 0,
+        "remaining": tokens.remaining,
+        "credits": tokens.balance,
+        "held": tokens.held,
     }
 
 

@@ -1,7 +1,8 @@
 """The payment provider's webhook.
 
 A provider resends an event until it gets a 2xx response, so events can be repeated, late, or out of
-order. Each handler has the same result in all these cases.
+order. Each handler has the same result in all these cases. None lifts a block, although the token
+could: a customer who was suspended for abuse must not be able to pay their way back in.
 """
 
 import asyncio
@@ -11,11 +12,11 @@ import os
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Header, HTTPException, Request
-from pydantic import BaseModel, Field, TypeAdapter, ValidationError
+from pydantic import AfterValidator, BaseModel, Field, TypeAdapter, ValidationError
 
 from tallykeep import RequestError
 
-from .services import TYPE, cluster, database
+from .services import TYPE, cluster, database, read_clock_ms
 
 SECRET = os.environ["WEBHOOK_SECRET"].encode()
 
@@ -23,6 +24,9 @@ logger = logging.getLogger(__name__)
 router = APIRouter()
 # With several processes, lock the customer's row in the database instead.
 subscription_lock = asyncio.Lock()
+
+# Periods begin on whole seconds. A plan that ended a moment later would get another allowance.
+PeriodTimeMs = Annotated[int, AfterValidator(lambda time_ms: time_ms // 1000 * 1000)]
 
 
 class Payment(BaseModel):
@@ -51,14 +55,17 @@ class Refund(BaseModel):
 
 
 class Subscription(BaseModel):
-    """The new state of a subscription. The provider raises `version` with every change."""
+    """The new state of a subscription. `version` grows with each change for the customer."""
 
     type: Literal["subscription"]
     customer: str
     version: int
     plan: Literal["free", "pro", "pay-as-you-go"]
-    # When the subscription ends, if it was cancelled.
-    end_time_ms: int | None = None
+    # When the first paid month began. Renewals, upgrades and withdrawn cancellations keep this
+    # time. Another one begins a new paid month, which replaces the current one.
+    start_time_ms: PeriodTimeMs
+    # The end of the last paid month. Only a plan that is invoiced afterwards may have no end.
+    end_time_ms: PeriodTimeMs | None = None
 
 
 Event = Payment | Chargeback | Refund | Subscription
@@ -101,18 +108,16 @@ async def grant_credits(event: Payment) -> None:
 async def revoke_credits(event: Chargeback) -> None:
     """Removes what is left of the payment's credits, and reports the loss."""
     grant = await cluster.revoke_grant(event.customer, TYPE, id=event.payment)
-    # `removed` covers only the latest revocation, and a repeated event reports the same amount. An
-    # application that also revokes parts of grants must add up what each revocation has removed.
-    if used := grant["originalAmount"] - grant["removed"]:
+    if used := grant["used"]:
         logger.warning("%s has used %d tokens of %s", event.customer, used, event.payment)
 
 
 async def refund_job(event: Refund) -> None:
     """Refunds a job in the period in which it was billed."""
-    query = "SELECT * FROM jobs WHERE id = ? AND customer = ?"
+    query = "SELECT * FROM jobs WHERE id = ? AND customer = ? AND reservation IS NULL"
     job = database.execute(query, [event.job, event.customer]).fetchone()
     if job is None:
-        raise HTTPException(404, "The job is unknown.")
+        raise HTTPException(404, "The job is unknown, or is not billed yet.")
     # The idempotency key covers concurrent events and lost responses, but expires after a day.
     if job["is_refunded"]:
         return
@@ -127,19 +132,35 @@ async def refund_job(event: Refund) -> None:
 
 
 async def change_subscription(event: Subscription) -> None:
-    """Sets the plan, and schedules or withdraws the return to the free plan."""
+    """Applies the event, unless a later one has arrived."""
+    # The time before a future start would be a period of its own, with a whole allowance.
+    if event.start_time_ms > read_clock_ms():
+        raise HTTPException(409, "The subscription has not begun.")
     async with subscription_lock:
-        query = "SELECT subscription_version FROM customers WHERE id = ?"
-        (version,) = database.execute(query, [event.customer]).fetchone()
-        # The cluster cannot know that an event is stale: an old upgrade would undo a cancellation.
-        if event.version <= version:
-            return
-        customer, plan = event.customer, event.plan
-        if event.end_time_ms is not None:
-            pending = {"plan": "free", "time": event.end_time_ms}
-            await cluster.change_terms(customer, TYPE, plan=plan, pending_plan=pending)
-        else:
-            await cluster.change_terms(customer, TYPE, plan=plan, remove=["pendingPlan"])
-        database.execute(
-            "UPDATE customers SET subscription_version = ? WHERE id = ?", [event.version, customer]
+        # The cluster cannot know that an event is stale. The version is stored first, because a
+        # change whose response is lost must not be undone by an older event either.
+        update = database.execute(
+            "UPDATE customers SET subscription_version = ?"
+            " WHERE id = ? AND subscription_version <= ?",
+            [event.version, event.customer, event.version],
         )
+        if update.rowcount > 0:
+            await set_terms(event)
+
+
+async def set_terms(event: Subscription) -> None:
+    """Sets the plan, its billing month and its end. Repeating this changes nothing."""
+    end_ms = event.end_time_ms
+    if event.plan == "free" or (end_ms is not None and end_ms <= read_clock_ms()):
+        # The billing month stays, because moving it would give an allowance that nobody paid for.
+        await cluster.change_terms(event.customer, TYPE, plan="free", remove=["pendingPlan"])
+        return
+    await cluster.change_terms(
+        event.customer,
+        TYPE,
+        plan=event.plan,
+        billing_period={"anchorTime": event.start_time_ms},
+        confirm=True,
+        pending_plan=None if end_ms is None else {"plan": "free", "time": end_ms},
+        remove=["pendingPlan"] if end_ms is None else [],
+    )

@@ -5,6 +5,7 @@ The cluster stores plans, usage and credits, so the database contains no balance
 
 import os
 import sqlite3
+import time
 
 from tallykeep import AsyncClient
 
@@ -28,9 +29,16 @@ database.executescript("""
         id TEXT PRIMARY KEY,
         customer TEXT NOT NULL,
         time_ms INTEGER NOT NULL,
-        tokens INTEGER NOT NULL,
-        is_refunded INTEGER NOT NULL DEFAULT FALSE
+        tokens INTEGER NOT NULL DEFAULT 0,
+        is_refunded INTEGER NOT NULL DEFAULT FALSE,
+        -- The other columns are for queued jobs, which have a reservation until they are settled.
+        reservation TEXT,
+        prompt TEXT,
+        max_tokens INTEGER,
+        attempts INTEGER NOT NULL DEFAULT 0,
+        answer TEXT
     );
+    CREATE INDEX IF NOT EXISTS queue ON jobs (time_ms) WHERE reservation IS NOT NULL;
     CREATE TABLE IF NOT EXISTS notices (
         id TEXT PRIMARY KEY,
         customer TEXT NOT NULL,
@@ -40,3 +48,8 @@ database.executescript("""
     CREATE TABLE IF NOT EXISTS feed (id INTEGER PRIMARY KEY, cursor TEXT);
     INSERT OR IGNORE INTO feed VALUES (1, NULL);
 """)
+
+
+def read_clock_ms() -> int:
+    """Returns the milliseconds since the Unix epoch."""
+    return int(time.time() * 1000)

@@ -13,7 +13,7 @@ from tallykeep import Client, Decision, Reservation
 # A credit is a millionth of a dollar, so that every price is an integer.
 CREDITS_PER_CENT = 10_000
 PRICES = {"tokens": 3, "images": 40_000}
-# Longer than any job takes. If this process dies, the job costs its maximum.
+# The client renews a running job's hold. If this process dies, the job costs its maximum.
 TTL_MS = 10 * 60_000
 
 # The default fallback does not know the wallet's balance.

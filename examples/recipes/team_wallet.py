@@ -10,7 +10,7 @@ or every token would appear in two statements.
 
 from tallykeep import Check, Client, Decision, Reservation
 
-# Longer than any job takes. If this process dies, the job costs its maximum.
+# The client renews a running job's hold. If this process dies, the job costs its maximum.
 TTL_MS = 10 * 60_000
 
 # The default fallback knows neither the wallet's balance nor what a member has spent.

@@ -6,15 +6,18 @@ test checks that the code excerpts in ``docs/guide/usage.md`` match the example.
 
 from __future__ import annotations
 
+import csv
 import hmac
 import json
 import os
 import re
 import signal
+import sqlite3
 import subprocess
 import sys
 import textwrap
 import time
+import uuid
 from collections import Counter
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +29,7 @@ import httpx2
 import pytest
 
 from conftest import Stop
+from tallykeep import Client
 from tallykeep_testing import BINARY, ROOT
 from tallykeep_testing.installed import InstalledCluster
 from tallykeep_testing.markdown import code_blocks
@@ -38,6 +42,15 @@ ANSWER_TOKENS = 10
 # The length of the shortened billing period in the subscription test. Two model calls must fit into
 # this time.
 PERIOD_S = 6
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+# Times that are four years apart have the same day of the month, even on 29 February.
+FOUR_YEARS_MS = 1461 * DAY_MS
+# The exit status of a simulated crash in ``support.faulty_worker``.
+CRASHED = 9
+ENVIRONMENT = {
+    name: value for name, value in os.environ.items() if not name.startswith("TALLYKEEP_")
+}
 
 
 class Customer:
@@ -76,6 +89,16 @@ class Customer:
         """Makes a model call that uses ``tokens`` and must succeed. Returns the call's job id."""
         return self.call(tokens).raise_for_status().headers["Job-Id"]
 
+    def queue(self, prompt: str, max_tokens: int) -> str:
+        """Queues a job, and returns its id."""
+        body = {"prompt": prompt, "max_tokens": max_tokens}
+        response = self._api.post("/jobs", json=body, headers=self._headers)
+        return str(response.raise_for_status().json()["id"])
+
+    def wait_for_job(self, id: str) -> Any:
+        wait_for("the job is settled", lambda: self.get(f"/jobs/{id}")["state"] != "queued")
+        return self.get(f"/jobs/{id}")
+
     def send(self, type: str, secret: bytes = SECRET, **fields: object) -> int:
         """Sends an event to the webhook, and returns the status."""
         body = json.dumps({"type": type, "customer": self.id, **fields}).encode()
@@ -91,6 +114,11 @@ class Customer:
             statuses = list(pool.map(lambda _: self.send(type, **fields), range(2)))
         assert [*statuses, self.send(type, **fields)] == [204, 204, 204]
 
+    def subscribe(self, version: int, plan: str, start_ms: int, end_ms: int | None = None) -> None:
+        self.deliver(
+            "subscription", version=version, plan=plan, start_time_ms=start_ms, end_time_ms=end_ms
+        )
+
 
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -102,17 +130,14 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def api(cluster: InstalledCluster, directory: Path) -> Iterator[httpx2.Client]:
     """Runs the example's ``setup.sh``, and starts the application with the resulting API token."""
     (directory / "tallykeep").symlink_to(BINARY)
-    environment = {
-        name: value for name, value in os.environ.items() if not name.startswith("TALLYKEEP_")
-    }
     operator = {
-        "PATH": f"{directory}:{environment['PATH']}",
+        "PATH": f"{directory}:{ENVIRONMENT['PATH']}",
         "TALLYKEEP_ENDPOINT": ",".join(cluster.endpoints),
         "TALLYKEEP_CA": str(cluster.ca),
         "TALLYKEEP_TOKEN_FILE": str(cluster.folder / "operator.token"),
     }
     subprocess.run(
-        [EXAMPLE / "setup.sh", directory / "url"], env=environment | operator, check=True
+        [EXAMPLE / "setup.sh", directory / "url"], env=ENVIRONMENT | operator, check=True
     )
     settings = {
         "TALLYKEEP_URL": (directory / "url").read_text(),
@@ -126,7 +151,7 @@ def api(cluster: InstalledCluster, directory: Path) -> Iterator[httpx2.Client]:
     with (
         (directory / "log").open("w") as log,
         subprocess.Popen(
-            command, cwd=Path(__file__).parent, env=environment | settings, stderr=log
+            command, cwd=Path(__file__).parent, env=ENVIRONMENT | settings, stderr=log
         ) as server,
         httpx2.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as api,
     ):
@@ -141,6 +166,30 @@ def api(cluster: InstalledCluster, directory: Path) -> Iterator[httpx2.Client]:
             print((directory / "log").read_text())
 
 
+@pytest.fixture
+def billing(api: httpx2.Client, directory: Path) -> Iterator[Client]:
+    """Yields a client with the application's token."""
+    with Client((directory / "url").read_text(), timeout_s=30) as client:
+        yield client
+
+
+@contextmanager
+def run_worker(directory: Path, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Runs the example's worker in a process of its own."""
+    settings = {
+        "TALLYKEEP_URL": (directory / "url").read_text(),
+        "DATABASE": str(directory / "model-api.db"),
+        "ATTEMPTS_FILE": str(directory / "attempts"),
+        "PYTHONPATH": os.pathsep.join([str(EXAMPLE.parent), *sys.path]),
+    }
+    command = [sys.executable, "-m", "support.faulty_worker", *arguments]
+    with subprocess.Popen(command, env=ENVIRONMENT | settings) as worker:
+        try:
+            yield worker
+        finally:
+            worker.kill()
+
+
 def read_chunks(response: httpx2.Response) -> Generator[str]:
     yield from response.iter_text()
 
@@ -152,13 +201,14 @@ def read_denial(response: httpx2.Response) -> tuple[int, object]:
 
 
 def select_amounts(period: dict[str, Any]) -> dict[str, Any]:
-    """Returns only the token amounts from the usage statement of a billing period."""
-    names = ("allowance", "admitted", "refunded", "corrections", "total", "overage", "credits")
+    """Returns only the plan and the token amounts from the statement of a billing period."""
+    names = ["plan", "allowance", "admitted", "refunded", "corrections", "total"]
+    names += ["paidByAllowance", "paidByCredits", "overage", "credits"]
     return {name: period[name] for name in names if name in period}
 
 
 def test_subscriber_is_billed_for_exactly_the_tokens_used_even_if_the_leader_is_killed(
-    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, directory: Path
+    api: httpx2.Client, billing: Client, cluster: InstalledCluster, stop: Stop, directory: Path
 ) -> None:
     tokens = json.loads(cluster.run("tokens", "list", "--json"))["tokens"]
     (scopes,) = [token["scopes"] for token in tokens if token["name"] == "model-api"]
@@ -174,17 +224,27 @@ def test_subscriber_is_billed_for_exactly_the_tokens_used_even_if_the_leader_is_
     assert acme.send("payment", b"guess", payment="forged", tokens=5000) == 401
     assert acme.balance() == (6000, 5000)
 
-    # Five streams reserve 5 * (90 + 1,010) = 5,500 tokens, which leaves 500. The leader is killed
-    # while the streams are open.
+    # Another customer buys credits, begins a new billing period, and then does nothing.
+    start_ms = int(time.time()) * 1000 - HOUR_MS
+    idle = Customer(api)
+    idle.deliver("payment", payment="unused", tokens=700)
+    idle.subscribe(1, "pro", start_ms, start_ms + 28 * DAY_MS)
+
+    # A queued job and four streams reserve 5 * (90 + 1,010) = 5,500 tokens, which leaves 500. The
+    # leader is killed before any of them is billed.
+    queued_job = acme.queue("word " * 90, 1010)
     pause = directory / "pause"
     pause.touch()
     with ExitStack() as stack:
-        streams = [stack.enter_context(acme.stream("word " * 90, 1010)) for _ in range(5)]
+        streams = [stack.enter_context(acme.stream("word " * 90, 1010)) for _ in range(4)]
+        assert acme.get("/account")["held"] == 5500
         assert read_denial(acme.call(501)) == (429, 1)
         stop(cluster.leader(), signal.SIGKILL)
         pause.unlink()
-        assert [len(stream.read().split()) for stream in streams] == [ANSWER_TOKENS] * 5
-    # The streams used 5 * (90 + 10) = 500 tokens of the monthly allowance, and no credits.
+        assert [len(stream.read().split()) for stream in streams] == [ANSWER_TOKENS] * 4
+    with run_worker(directory):
+        assert acme.wait_for_job(queued_job)["tokens"] == 100
+    # Together they used 5 * (90 + 10) = 500 tokens of the monthly allowance, and no credits.
     assert acme.balance() == (5500, 5000)
 
     # A customer who disconnects pays for the 99 prompt tokens and the one token generated so far.
@@ -211,137 +271,159 @@ def test_subscriber_is_billed_for_exactly_the_tokens_used_even_if_the_leader_is_
     bad_job = acme.spend(1000)
     assert acme.balance() == (2150, 2150)
 
-    # Upgrading to the pro plan keeps this month's usage and the credits. The balance is the new
-    # allowance of 10,000, minus the 1,000 already used, plus 2,150 credits.
-    acme.deliver("subscription", version=1, plan="pro")
-    assert acme.balance() == (11_150, 2150)
-    acme.spend(2000)
-    assert acme.balance() == (9150, 2150)
-
-    # Only acme can get a refund for its own job. The refund returns the job's 1,000 credits.
-    assert other.send("refund", job=bad_job) == 404
-    acme.deliver("refund", job=bad_job)
-    assert acme.balance() == (10_150, 3150)
-
     # A chargeback removes the payment's unused credits: 3,000 - 850 = 2,150. Replaying the payment
     # event must not restore those credits.
     acme.deliver("chargeback", payment="second")
     assert f"{acme.id} has used 850 tokens of second" in (directory / "log").read_text()
     acme.deliver("payment", payment="second", tokens=3000)
-    assert acme.balance() == (8000, 1000)
+    assert acme.balance() == (0, 0)
     # If the payment has not arrived yet, the webhook rejects the chargeback. The provider will then
     # send the chargeback again later.
-    assert acme.send("chargeback", payment="third") == 409
+    assert acme.send("chargeback", payment="delayed") == 409
 
-    # A 9,000-token call exceeds the balance, so it is denied until acme switches to pay as you go.
-    # The call then uses 7,000 tokens of the allowance, 1,000 credits and 1,000 tokens of overage.
-    assert acme.call(9000).status_code == 402
-    acme.deliver("subscription", version=2, plan="pay-as-you-go")
-    acme.spend(9000)
+    # Only acme can get a refund for its own job. The first payment gets back its 150 credits, and
+    # the 850 of the second are revoked at once.
+    assert other.send("refund", job=bad_job) == 404
+    acme.deliver("refund", job=bad_job)
+    assert acme.balance() == (150, 150)
+    acme.deliver("payment", payment="third", tokens=850)
+
+    # Subscribing begins the second billing period, with a whole allowance, and keeps the credits.
+    acme.subscribe(1, "pro", start_ms, start_ms + 28 * DAY_MS)
+    assert acme.balance() == (11_000, 1000)
+    acme.spend(2000)
+
+    # A 10,000-token call exceeds the balance, so it is denied until acme switches to pay as you go.
+    # The call then uses 8,000 tokens of the allowance, 1,000 credits and 1,000 tokens of overage.
+    assert acme.call(10_000).status_code == 402
+    acme.subscribe(2, "pay-as-you-go", start_ms)
+    assert acme.get("/account")["pending_plan"] is None
+    acme.spend(10_000)
     assert acme.balance() == (0, 0)
 
-    # A cancellation takes effect when the subscription ends. An outdated webhook event must not
-    # undo the cancellation.
-    (period,) = acme.get("/statements")["periods"]
-    acme.deliver("subscription", version=3, plan="pay-as-you-go", end_time_ms=period["endTime"])
-    acme.deliver("subscription", version=1, plan="pro")
-    account = acme.get("/account")
-    assert account["plan"] == "pay-as-you-go"
-    assert account["pending_plan"]["plan"] == "free"
-    assert account["pending_plan"]["time"] == period["endTime"]
-    # A cancellation that arrives after the subscription's end applies at once.
-    late = Customer(api)
-    late.deliver("subscription", version=1, plan="pro")
-    late.deliver("subscription", version=2, plan="pro", end_time_ms=int(time.time() - 3600) * 1000)
-    assert (late.get("/account")["plan"], late.balance()) == ("free", (1000, 0))
-
-    # To avoid waiting a month, move the billing date to a few seconds from now. The first billing
-    # period ends at once. The second period and the subscription both end at `end_ms`.
+    # To avoid waiting a month, change to a subscription whose last month ends in a few seconds.
+    # That is the third billing period.
     end_ms = (int(time.time()) + PERIOD_S + 1) * 1000
-    cluster.run("terms", "billing-period", "models", acme.id, "--anchor", end_ms, "--yes")
-    assert acme.send("subscription", version=4, plan="pay-as-you-go", end_time_ms=end_ms) == 204
+    times = {"start_time_ms": end_ms - FOUR_YEARS_MS, "end_time_ms": end_ms}
+    assert acme.send("subscription", SECRET, version=3, plan="pay-as-you-go", **times) == 204
     acme.spend(10_300)
     late_job = acme.spend(400)
     wait_for("the plan has ended", lambda: acme.get("/account")["plan"] == "free")
     assert time.time() * 1000 > end_ms - 1000
     assert (acme.get("/account")["pending_plan"], acme.balance()) == (None, (1000, 0))
     assert acme.call(1001).status_code == 402
-    acme.spend(300)
+    acme.deliver("payment", payment="fourth", tokens=500)
+    acme.deliver("payment", payment="fifth", tokens=40)
+    acme.spend(1200)
 
-    def list_statuses() -> list[str]:
-        return [period["status"] for period in acme.get("/statements")["periods"]]
+    def list_statuses(customer: Customer) -> list[str]:
+        return [period["status"] for period in customer.get("/statements")["periods"]]
 
-    wait_for("the statement is written", lambda: list_statuses() == ["open", "closed", "closed"])
-    third, second, first = acme.get("/statements")["periods"]
+    wait_for("the statement is written", lambda: list_statuses(acme) == ["open"] + ["closed"] * 3)
+    fourth, third, second, first = periods = acme.get("/statements")["periods"]
     assert select_amounts(first) == {
-        "allowance": 10_000,
-        # All model calls add up to 5 * 100 + 100 + 5,250 + 1,000 + 2,000 + 9,000 tokens.
-        "admitted": 17_850,
+        "plan": "free",
+        "allowance": 1000,
+        # All model calls add up to 5 * 100 + 100 + 5,250 + 1,000 tokens.
+        "admitted": 6850,
         "refunded": 1000,
         "corrections": 0,
-        # The total consists of 10,000 tokens from the allowance, 5,850 from credits (6,850 used
-        # minus 1,000 refunded), and 1,000 of overage.
-        "total": 16_850,
-        "overage": 1000,
+        "total": 5850,
+        "paidByAllowance": 1000,
+        "paidByCredits": 4850,
+        "overage": 0,
         "credits": {
             "opening": 0,
-            # The two payments bought 5,000 and 3,000 credits.
-            "granted": 8000,
+            # The three payments bought 5,000, 3,000 and 850 credits.
+            "granted": 8850,
             "returned": 1000,
-            # Three calls spent 4,850, 1,000 and 1,000 credits.
-            "used": 6850,
+            # Two calls spent 4,850 and 1,000 credits.
+            "used": 5850,
             "expired": 0,
-            "revoked": 2150,
-            # 8,000 granted + 1,000 refunded - 6,850 used - 2,150 revoked leaves no credits.
-            "closing": 0,
+            # The chargeback removed 2,150 credits at once, and 850 after the refund.
+            "revoked": 3000,
+            "closing": 1000,
         },
     }
+    no_credits = dict.fromkeys(first["credits"], 0)
     assert select_amounts(second) == {
+        "plan": "pay-as-you-go",
+        "allowance": 10_000,
+        # The two calls used 2,000 and 10,000 tokens.
+        "admitted": 12_000,
+        "refunded": 0,
+        "corrections": 0,
+        "total": 12_000,
+        "paidByAllowance": 10_000,
+        "paidByCredits": 1000,
+        "overage": 1000,
+        "credits": no_credits | {"opening": 1000, "used": 1000},
+    }
+    assert select_amounts(third) == {
+        "plan": "pay-as-you-go",
         "allowance": 10_000,
         # The two calls used 10,300 and 400 tokens.
         "admitted": 10_700,
         "refunded": 0,
         "corrections": 0,
         "total": 10_700,
-        # The 10,700 tokens exceed the plan's allowance of 10,000.
+        "paidByAllowance": 10_000,
+        "paidByCredits": 0,
         "overage": 700,
     }
-    assert (second["startTime"], second["endTime"]) == (first["endTime"], end_ms)
-    assert select_amounts(third) == {
+    assert (third["startTime"], third["endTime"]) == (second["endTime"], end_ms)
+    assert select_amounts(fourth) == {
+        "plan": "free",
         "allowance": 1000,
-        "admitted": 300,
+        "admitted": 1200,
         "refunded": 0,
         "corrections": 0,
-        "total": 300,
+        "total": 1200,
+        "paidByAllowance": 1000,
+        "paidByCredits": 200,
         "overage": 0,
+        "credits": no_credits | {"granted": 540, "used": 200, "closing": 340},
     }
 
-    # This job ran in the second billing period, which has ended. Refunding the job must reduce that
+    # This job ran in the third billing period, which has ended. Refunding the job must reduce that
     # period's total and overage by 400, and leave the other periods unchanged.
     acme.deliver("refund", job=late_job)
-    corrected = {"refunded": 400, "corrections": -400, "total": 10_300, "overage": 300}
-    expected = [select_amounts(third), select_amounts(second) | corrected, select_amounts(first)]
+    third |= {"refunded": 400, "corrections": -400, "total": 10_300, "overage": 300}
+    expected = [select_amounts(period) for period in periods]
     assert [select_amounts(period) for period in acme.get("/statements")["periods"]] == expected
 
-    # Expect three low-balance notices: the balance fell to 150 once, and to 0 twice.
-    wait_for("all notices are queued", lambda: len(acme.notices()) >= 3)
-    assert acme.notices() == [150, 0, 0]
+    # The list of balances includes the idle customer, who has no statement for this period.
+    assert list_statuses(idle) == ["closed"]
+    grants = billing.list_grants(type="models")["grants"]
+    rows = csv.DictReader(cluster.run("grants", "list", "--format", "csv").splitlines())
+    for listed in (grants, rows):
+        balances = [
+            (grant["id"], grant["identifier"], int(grant["balance"]))
+            for grant in listed
+            if grant["identifier"] in (acme.id, idle.id, other.id)
+        ]
+        assert sorted(balances) == [
+            ("fifth", acme.id, 40),
+            ("fourth", acme.id, 300),
+            ("unused", idle.id, 700),
+        ]
+
+    # Expect four low-balance notices: the balance fell to 150 once, and to 0 three times.
+    wait_for("all notices are queued", lambda: len(acme.notices()) >= 4)
+    assert acme.notices() == [150, 0, 0, 0]
     # The history must list each event exactly once. An event's author is the name of the API token
     # that caused it, or None for an automatic event.
     events = acme.get("/history")["events"]
     authors = [event["details"].get("author") for event in events]
-    (operator,) = [name for name in authors if name and name.startswith("operator-")]
     assert Counter(zip([event["action"] for event in events], authors, strict=True)) == {
-        # The subscription changed five times: at sign-up, on upgrading, on switching to pay as you
-        # go, on cancelling, and on moving the cancellation date.
-        ("terms", "model-api"): 5,
-        ("terms", operator): 1,
-        ("grant", "model-api"): 2,
+        # The terms changed at sign-up, and with each of the subscription's three versions.
+        ("terms", "model-api"): 4,
+        ("grant", "model-api"): 5,
         ("revocation", "model-api"): 1,
         ("refund", "model-api"): 2,
         ("correction", "model-api"): 1,
-        ("low_balance", None): 3,
-        ("statement", None): 2,
+        ("low_balance", None): 4,
+        ("statement", None): 3,
     }
 
     for path in ("/history", "/statements"):
@@ -352,6 +434,95 @@ def test_subscriber_is_billed_for_exactly_the_tokens_used_even_if_the_leader_is_
     assert (other.balance(), other.notices()) == ((1000, 0), [])
     assert other.get("/statements")["periods"] == []
     assert [event["action"] for event in other.get("/history")["events"]] == ["terms"]
+
+
+def test_paid_month_has_one_allowance_despite_repeated_late_and_reordered_events(
+    api: httpx2.Client,
+) -> None:
+    acme, now_ms = Customer(api), int(time.time()) * 1000
+    acme.spend(300)
+    # The provider's months end ten days from now, and its times are not whole seconds.
+    period_end_ms = now_ms + 10 * DAY_MS
+    end_ms = period_end_ms + 500
+    start_ms = end_ms - FOUR_YEARS_MS
+
+    # There is no new allowance for a free plan, or for a subscription in the past or the future.
+    acme.subscribe(1, "free", now_ms - HOUR_MS)
+    acme.subscribe(2, "pro", now_ms - 70 * DAY_MS, now_ms - 40 * DAY_MS)
+    assert acme.send("subscription", version=99, plan="pro", start_time_ms=now_ms + HOUR_MS) == 409
+    assert acme.balance() == (700, 0)
+
+    # The allowance does not renew before the plan ends.
+    acme.subscribe(3, "pro", start_ms, end_ms)
+    acme.spend(4000)
+    assert acme.get("/statements")["periods"][0]["endTime"] == period_end_ms
+    pending = acme.get("/account")["pending_plan"]
+    assert (pending["plan"], pending["time"]) == ("free", period_end_ms)
+
+    for event, version, plan, paid_until_ms, remaining in [
+        ("replay", 3, "pro", end_ms, 6000),
+        ("upgrade", 4, "pay-as-you-go", None, 6000),
+        ("late cancellation", 6, "pro", now_ms - HOUR_MS, 0),
+        ("overtaken downgrade", 5, "pro", end_ms, 0),
+        ("withdrawn cancellation", 7, "pro", end_ms, 6000),
+        ("renewal", 8, "pro", end_ms + 28 * DAY_MS, 6000),
+    ]:
+        acme.subscribe(version, plan, start_ms, paid_until_ms)
+        assert acme.balance() == (remaining, 0), event
+    assert acme.get("/account")["pending_plan"]["time"] == period_end_ms + 28 * DAY_MS
+
+    # A new subscription has its own allowance, which events of the old one neither renew nor end.
+    acme.subscribe(10, "pro", now_ms, now_ms + 28 * DAY_MS)
+    acme.spend(100)
+    acme.subscribe(8, "pro", start_ms, end_ms + 28 * DAY_MS)
+    acme.subscribe(9, "pro", start_ms, now_ms)
+    assert acme.balance() == (9900, 0)
+
+
+def test_queued_job_is_billed_once_despite_failed_attempts_and_crashes_of_the_worker(
+    api: httpx2.Client, directory: Path
+) -> None:
+    acme = Customer(api)
+    prompts = ["fail fail succeed", "fail fail crash", "fail fail fail"]
+    retried, crashing, failing = (acme.queue(prompt, 97) for prompt in prompts)
+    assert acme.send("refund", job=retried) == 404
+    with pytest.raises(httpx2.HTTPStatusError, match="404 Not Found"):
+        Customer(api).get(f"/jobs/{retried}")
+
+    # The first job is billed 3 + 10 tokens, but the worker crashes before it can store that fact.
+    # The next worker repeats the commit, and crashes in the second job's last attempt.
+    for arguments, state in [(["--crash-after-commit"], "queued"), ([], "succeeded")]:
+        with run_worker(directory, *arguments) as worker:
+            assert worker.wait(60) == CRASHED
+        assert acme.get(f"/jobs/{retried}")["state"] == state
+        assert acme.balance() == (1000 - 13 - 2 * 100, 0)
+
+    # Simulate a repeat that comes after the cluster has forgotten the reservation.
+    with closing(sqlite3.connect(directory / "model-api.db", timeout=60)) as database, database:
+        database.execute(
+            "UPDATE jobs SET reservation = ? WHERE id = ?", [str(uuid.uuid4()), retried]
+        )
+    with run_worker(directory):
+        assert len(acme.wait_for_job(retried)["answer"].split()) == ANSWER_TOKENS
+        assert acme.wait_for_job(crashing) == acme.wait_for_job(failing) == {"state": "failed"}
+    attempts = (directory / "attempts").read_text().splitlines()
+    assert [attempts.count(prompt) for prompt in prompts] == [3, 3, 3]
+    assert acme.balance() == (1000 - 13, 0)
+    acme.deliver("refund", job=retried)
+    assert acme.balance() == (1000, 0)
+
+
+def test_payments_do_not_lift_a_block(api: httpx2.Client, billing: Client) -> None:
+    acme, now_ms = Customer(api), int(time.time()) * 1000
+    billing.change_terms(acme.id, "models", block={})
+    acme.deliver("payment", payment="first", tokens=5000)
+    acme.subscribe(1, "free", now_ms)
+    acme.subscribe(2, "pay-as-you-go", now_ms)
+    acme.subscribe(3, "pro", now_ms, now_ms + 28 * DAY_MS)
+    assert acme.balance() == (15_000, 5000)
+    assert acme.call(20).status_code == acme.call(20_000).status_code == 403
+    billing.change_terms(acme.id, "models", remove=["block"])
+    acme.spend(20)
 
 
 def test_disconnected_callers_pay_only_for_the_tokens_served(

@@ -38,6 +38,7 @@ from test_cluster import unique_name
 
 RECIPES = ROOT / "examples/recipes"
 PAGE = (ROOT / "docs/guide/recipes.md").read_text()
+DAY_S = 86_400
 Load = Callable[..., Any]
 
 
@@ -303,6 +304,62 @@ def test_all_products_are_paid_from_one_credit_balance(load: Load) -> None:
     assert list_totals(prices, name) == totals
     expire(prices.reserve(name, tokens=10_000)[1])
     assert prices.buy(name).balance == 34_000 - 30_000
+
+
+def test_seats_set_the_allowance_until_the_subscription_ends(load: Load) -> None:
+    seats, team = load("seats"), unique_name()
+    start_s = int(time.time()) - 3600
+
+    def spend(tokens: int) -> int:
+        return int(seats.client.check(team, "workspace", cost={"tokens": tokens}).remaining)
+
+    assert spend(100) == 900
+    with pytest.raises(ValueError, match="has not begun"):
+        seats.set_seats(team, 3, start_s + DAY_S, start_s + 28 * DAY_S)
+    seats.set_seats(team, 3, start_s, start_s + 28 * DAY_S)
+    assert spend(400) == 29_600
+    # A renewal with more seats keeps the month's usage, and so does a cancellation in the past.
+    seats.set_seats(team, 5, start_s, start_s + 56 * DAY_S)
+    assert spend(0) == 49_600
+    seats.set_seats(team, 5, start_s, start_s + 1)
+    assert spend(0) == 600
+
+    seats.set_seats(team, 5, start_s, start_s + 28 * DAY_S)
+    seats.set_seats(team, 5, start_s, int(time.time()) + 4)
+    wait_for("the seats have ended", lambda: spend(0) == 600)
+
+
+@pytest.mark.parametrize(
+    ("used", "credits", "export_age_days", "total", "remaining"),
+    [
+        pytest.param(4000, 2000, 1, 4000, 8000, id="within the allowance"),
+        pytest.param(12_000, 2000, 1, 10_000, 2000, id="beyond the allowance"),
+        pytest.param(4000, 0, 20, 4000, 10_000, id="exported in the previous month"),
+        pytest.param(0, 0, 1, 0, 10_000, id="idle"),
+    ],
+)
+def test_imported_customer_keeps_the_unused_allowance_and_the_credits(
+    load: Load, used: int, credits: int, export_age_days: int, total: int, remaining: int
+) -> None:
+    recipe, name, now_s = load("import_customer"), unique_name(), int(time.time())
+    times = {"start_time_s": now_s - 40 * DAY_S, "export_time_s": now_s - export_age_days * DAY_S}
+    for _ in range(2):
+        recipe.import_customer(name, "pro", used=used, credits=credits, **times)
+    decision = recipe.client.check(name, "service", cost=0)
+    assert (decision.remaining, decision.balance) == (remaining, credits)
+    assert sum(list_totals(recipe, name).values()) == total
+
+
+def test_scheduled_month_end_writes_a_statement_and_renews_the_allowance(load: Load) -> None:
+    recipe, name = load("month_end"), unique_name()
+    end_ms = recipe.schedule_month_end(name, 1)
+    with pytest.raises(TimeoutError):
+        recipe.wait_for_statement(name, timeout_s=0.01)
+    # The charge is backdated, because the month may already have ended on a slow machine.
+    recipe.client.charge(name, "staging", cost={"tokens": 700}, time_ms=end_ms - 60_000)
+    statement = recipe.wait_for_statement(name)
+    assert (statement["endTime"], statement["total"]) == (end_ms, 700)
+    assert recipe.client.check(name, "staging", cost={"tokens": 1000}).allowed
 
 
 def test_webhook_forwarder_delivers_every_usage_log_entry_despite_crashes_and_http_errors(

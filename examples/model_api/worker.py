@@ -1,0 +1,65 @@
+"""Runs and bills the queued jobs. It reads the variables TALLYKEEP_URL and DATABASE.
+
+    PYTHONPATH=examples python -m model_api.worker
+
+Run only one worker: the table `jobs` stands in for a queue, which would lease each job to a worker.
+"""
+
+import asyncio
+import logging
+from sqlite3 import Row
+
+from tallykeep import RequestError
+
+from . import model
+from .services import cluster, database
+
+ATTEMPTS_MAX = 3
+PAUSE_S = 1.0
+
+logger = logging.getLogger(__name__)
+
+
+async def run_jobs() -> None:
+    """Works until it is cancelled. The database determines each step, so a crash loses none."""
+    query = "SELECT * FROM jobs WHERE reservation IS NOT NULL ORDER BY time_ms LIMIT 1"
+    async with cluster:
+        while True:
+            try:
+                job = database.execute(query).fetchone()
+                if job is None:
+                    await asyncio.sleep(PAUSE_S)
+                elif job["answer"] is None and job["attempts"] < ATTEMPTS_MAX:
+                    await attempt_job(job)
+                else:
+                    await settle_job(job)
+            except Exception:
+                logger.exception("a job is delayed")
+                await asyncio.sleep(PAUSE_S)
+
+
+async def attempt_job(job: Row) -> None:
+    """Runs the model, and stores the answer with its cost."""
+    # The attempt is counted first, so that a job that crashes the worker also has a last attempt.
+    database.execute("UPDATE jobs SET attempts = attempts + 1 WHERE id = ?", [job["id"]])
+    answer = [token async for token in model.generate(job["prompt"], job["max_tokens"])]
+    tokens = model.count_tokens(job["prompt"]) + len(answer) if answer else 0
+    database.execute(
+        "UPDATE jobs SET answer = ?, tokens = ? WHERE id = ?", ["".join(answer), tokens, job["id"]]
+    )
+
+
+async def settle_job(job: Row) -> None:
+    """Commits the stored cost, which is 0 if all attempts failed. Repeating it bills nothing."""
+    try:
+        await cluster.reservation(job["reservation"]).commit({"tokens": job["tokens"]})
+    except RequestError as error:
+        if error.code not in ("unknown_reservation", "reservation_settled"):
+            raise
+        # The cluster soon forgets a settled reservation, so a charge could bill the job twice.
+        logger.warning("cannot bill %d tokens for %s: %s", job["tokens"], job["id"], error)
+    database.execute("UPDATE jobs SET reservation = NULL WHERE id = ?", [job["id"]])
+
+
+if __name__ == "__main__":
+    asyncio.run(run_jobs())
