@@ -253,7 +253,7 @@ def test_allowed_and_denied_responses_are_parsed_into_decisions() -> None:
     denied = make_response(
         {"allowed": False, "remaining": 0, "resetTime": 7, "retryAfterMs": 45}, 429
     )
-    assert parse_decision(denied) == Decision(False, 0, 7, 45)
+    assert parse_decision(denied) == Decision(False, 0, 7, 45, reason="rate_limited")
     waits_s = [Decision(False, 0, 7, wait_ms).retry_after_s for wait_ms in (None, 1, 1_000, 1_001)]
     assert waits_s == [None, 1, 1, 2]
 
@@ -264,9 +264,12 @@ def test_decision_contains_the_result_of_each_limit() -> None:
         {"name": None, "limit": 5, "allowed": True, "remaining": 4, "resetTime": 7},
         {"name": "tokens", "limit": 5, **denied},
     ]
-    expected = (LimitDecision(None, 5, True, 4, 7), LimitDecision("tokens", 5, False, 2, 9, 1))
+    expected = (
+        LimitDecision(None, 5, True, 4, 7),
+        LimitDecision("tokens", 5, False, 2, 9, 1, reason="rate_limited"),
+    )
     assert parse_decision(make_response({**denied, "limits": limits}, 429)) == Decision(
-        False, 2, 9, 1, expected
+        False, 2, 9, 1, expected, reason="rate_limited"
     )
 
 
@@ -294,10 +297,10 @@ def test_check_all_sends_an_atomic_batch_and_parses_each_result() -> None:
     )
     denied = {"allowed": False, "remaining": 1, "resetTime": 7, "retryAfterMs": 3}
     other = {"status": 200, "allowed": True, "remaining": 4, "resetTime": 9}
-    expected = (Decision(False, 1, 7, 3), Decision(True, 4, 9))
+    expected = (Decision(False, 1, 7, 3, reason="rate_limited"), Decision(True, 4, 9))
     results = [{"status": 429, **denied}, other]
     decided = parse_decision(make_response({**denied, "results": results}, 429))
-    assert decided == Decision(False, 1, 7, 3, results=expected)
+    assert decided == Decision(False, 1, 7, 3, results=expected, reason="rate_limited")
     malformed_values: list[object] = [7, [7], [{}]]
     for malformed in malformed_values:
         with pytest.raises(ProtocolError):
@@ -320,7 +323,10 @@ def test_reserve_request_has_a_checks_list_only_for_a_reservation_with_several_c
     denied = {"status": 429, "allowed": False, "remaining": 0, "resetTime": 7, "retryAfterMs": 1}
     response = make_response({"results": [held, denied, allowed]})
     *decided, invalid = _api.reserve_batch(ignore_policies, [single] * 3, None).read(response)
-    assert decided == [(Decision(True, 1, 7), "r-1"), (Decision(False, 0, 7, 1), None)]
+    assert decided == [
+        (Decision(True, 1, 7), "r-1"),
+        (Decision(False, 0, 7, 1, reason="rate_limited"), None),
+    ]
     assert isinstance(invalid, ProtocolError)
 
 
@@ -341,7 +347,7 @@ def test_commit_and_release_requests_identify_the_reservation_by_id() -> None:
     assert kinds == [str, str, RequestError, ProtocolError]
     extend = _api.extend("r/1", 5)
     assert (extend.path, extend.body) == ("/reservations/r%2F1/extend", b'{"ttlMs":5}')
-    with pytest.raises(ProtocolError, match="has no state"):
+    with pytest.raises(ProtocolError, match="has no expiresInMs"):
         extend.read(make_response({}))
 
 
@@ -455,7 +461,10 @@ def test_each_check_of_a_batch_has_its_own_result() -> None:
             }
         )
     )
-    assert (allowed, denied) == (Decision(True, 1, 7), Decision(False, 0, 7, 1))
+    assert (allowed, denied) == (
+        Decision(True, 1, 7),
+        Decision(False, 0, 7, 1, reason="rate_limited"),
+    )
     assert (type(unknown), unknown.status) == (RequestError, 400)
     assert (type(full), full.status) == (ServerError, 507)
     malformed_values: list[object] = [7, {}, {"results": []}, {"results": [{}]}]

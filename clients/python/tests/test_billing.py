@@ -101,9 +101,33 @@ def test_credit_balance_rises_with_a_grant_and_falls_with_usage_above_the_allowa
     inline_decision = client.check(name, limits=[Limit(1, period="year", anchor_time_ms=start_ms)])
     assert inline_decision.reset_time_ms == period["endTime"]
     refund = client.refund(name, plan, amount={"tokens": 27}, time_ms=start_ms)
-    assert refund["metered"] == {"tokens": {"overage": 5, "credits": 20, "allowance": 2}}
-    assert client.list_grants(name, plan) == {"grants": [], "returned": {"tokens": 20}}
+    returned = {"overage": 5, "credits": 20, "allowance": 2}
+    assert refund["metered"]["tokens"] == returned | {"expired": 0, "revoked": 20, "unrefunded": 0}
+    assert client.list_grants(name, plan) == {"grants": []}
     assert [*client.query_usage(name, plan)["periods"][0]["days"].values()] == [-22, 30]
+
+
+def test_grants_of_all_customers_are_listed_in_pages(cluster: InstalledCluster, url: str) -> None:
+    put_policy(cluster, type := unique_name(), {"limits": [metered_limit("tokens", 10)]})
+    with Client(url, timeout_s=30) as client:
+        for name in "ab":
+            client.grant(name, type, limit="tokens", id="paid", amount=1)
+        first = client.list_grants(type=type, limit=1)
+        rest = client.list_grants(type=type, cursor=first["cursor"])
+    assert sorted(grant["identifier"] for grant in first["grants"] + rest["grants"]) == ["a", "b"]
+
+
+def test_token_with_billing_scope_can_set_and_remove_overrides_and_blocks(
+    cluster: InstalledCluster, url: str
+) -> None:
+    put_policy(cluster, type := unique_name(), {"limits": [metered_limit("tokens", 10)]})
+    with Client(url, timeout_s=30) as client:
+        client.change_terms("a", type, overrides={"tokens": {"requests": 50}}, block={})
+        assert client.check("a", type).reason == "blocked"
+        client.change_terms("a", type, remove=["block"])
+        assert client.check("a", type).remaining == 49
+        client.change_terms("a", type, remove_overrides=["tokens"])
+        assert client.check("a", type).remaining == 8
 
 
 def test_token_with_billing_scope_can_read_the_usage_log_feed(
@@ -379,7 +403,7 @@ def test_only_the_first_commit_or_release_of_a_reservation_is_resent_after_an_ou
         pass
 
     def settle(reply: Reply, request: ReceivedRequest) -> None:
-        items = json.loads(request.body)["settlements"]
+        items = json.loads(request.body).get("settlements", ())
         settled.update((item["reservation"], item["action"]) for item in items)
         grant(reply, request)
 
@@ -516,8 +540,7 @@ class Customer:
             assert not period["incomplete"]
             credits.update(period_credits)
         grants = client.list_grants(self.name, self.plan)
-        returned = grants["returned"].get("tokens", 0)
-        assert balance == returned + sum(grant["balance"] for grant in grants["grants"]), periods
+        assert balance == sum(grant["balance"] for grant in grants["grants"]), periods
         assert credits["granted"] == self.granted, periods
         if self.is_strict:
             assert first["overage"] == second["overage"] == 0, periods

@@ -365,6 +365,27 @@ def test_commit_and_release_during_an_outage_free_the_unused_reserved_tokens(
     assert remaining() == 10
 
 
+def test_local_reservation_keeps_its_slot_while_its_block_runs(
+    connect: Connect, clock: list[int]
+) -> None:
+    client = connect([dead_endpoint()])
+
+    def reserve() -> Any:
+        return client.reserve("a", limits=[Limit(2, algorithm="concurrency")], ttl_ms=200)
+
+    reserve()
+    clock[0] = 150
+    with reserve()[1]:
+        clock[0] = 300
+        assert not reserve()[0].allowed
+        wait_for("the slot is renewed", lambda: reserve()[0].reset_time_ms == 500)
+        clock[0] = 450
+        assert not reserve()[0].allowed
+    assert [reserve()[0].allowed for _ in range(2)] == [True, False]
+    clock[0] = 650
+    assert reserve()[0].remaining == 1
+
+
 def test_releasing_a_reservation_does_not_credit_a_later_window(
     connect: Connect, clock: list[int]
 ) -> None:

@@ -52,10 +52,12 @@ def wait_for_children(ids):
 """
 
 
-def run_script(tmp_path: Path, program: str, *endpoints: str) -> None:
-    """Runs a program with the endpoints as arguments, and asserts that it succeeds."""
+def run_script(tmp_path: Path, program: str, *endpoints: str, setup: str = "") -> None:
+    """Runs a program with the endpoints as arguments, and asserts that it succeeds. The code in
+    ``setup`` runs before any import.
+    """
     file = tmp_path / "program.py"
-    file.write_text(PRELUDE + textwrap.dedent(program))
+    file.write_text(setup + PRELUDE + textwrap.dedent(program))
     # Silence Python's warning about forking a multi-threaded process.
     result = subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", str(file), *endpoints],

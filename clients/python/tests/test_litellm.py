@@ -8,13 +8,15 @@ import shlex
 import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
 
 import litellm
 import pytest
 from litellm.caching.caching import Cache
 
-from conftest import Stop
+from conftest import Nodes, Stop
+from support.fake import grant, list_items
 from tallykeep import AsyncClient, Client, Limit
 from tallykeep.litellm import TokenBudget, estimate_max_tokens, identify_payer
 from tallykeep_testing import ROOT
@@ -22,6 +24,7 @@ from tallykeep_testing.installed import InstalledCluster
 from tallykeep_testing.ports import dead_endpoint
 from tallykeep_testing.wait import wait_for
 from test_cluster import HOUR_MS, unique_name
+from test_renewal import count_renewals, wait_for_renewals
 
 MESSAGES = [{"role": "user", "content": "What is the capital of France?"}]
 CALL = {"model": "gpt-4o-mini", "messages": MESSAGES, "max_tokens": 100, "mock_response": "Paris"}
@@ -130,6 +133,31 @@ def test_unread_stream_keeps_its_tokens_reserved(cluster: InstalledCluster) -> N
             assert user.list_remaining() == [1_000 - 3 * RESERVED]
 
     asyncio.run(main())
+
+
+def test_reservation_is_renewed_only_for_a_running_request_of_the_proxy(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tallykeep.litellm._REPORT_S", 0)
+    (node,) = nodes(grant)
+
+    async def serve(budget: TokenBudget) -> None:
+        log = SimpleNamespace(model_call_details={}, call_type="acompletion")
+        call = {**CALL, "user": "proxied", "litellm_logging_obj": log}
+        await budget.async_pre_call_hook(None, None, call, "acompletion")
+        await budget.async_pre_call_deployment_hook(call, None)
+        await asyncio.to_thread(wait_for_renewals, node, "proxied", 2)
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            litellm.callbacks = [budget := TokenBudget(client, "llm", ttl_ms=200)]
+            await litellm.acompletion(**CALL, user="abandoned", stream=True)
+            await asyncio.create_task(serve(budget))
+            await asyncio.to_thread(wait_for, "a commit", lambda: list_items(node, "settlements"))
+
+    asyncio.run(main())
+    assert list_items(node, "settlements") == [{"reservation": "proxied", "action": "commit"}]
+    assert count_renewals(node, "abandoned") == 0
 
 
 def test_response_from_the_litellm_cache_uses_no_tokens_of_the_budget(

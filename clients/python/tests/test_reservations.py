@@ -15,7 +15,7 @@ import pytest
 
 from conftest import Connect, Nodes
 from support.fake import FakeNode, ReceivedRequest, Reply, grant, list_items
-from tallykeep import AsyncClient, AsyncReservation, Check, Client, RequestError, _batches
+from tallykeep import AsyncClient, AsyncReservation, Client, RequestError, _batches, _reports
 from tallykeep_testing.wait import wait_for
 from test_fallback import FAULTS
 from test_fork import run_script
@@ -46,32 +46,30 @@ async def reserve(client: AsyncClient, id: str = "a") -> AsyncReservation:
     return reservation
 
 
-TOKENS_AND_IMAGES = {"tokens": 50, "images": 2}
+def list_failed(node: FakeNode) -> list[str]:
+    return [item["reservation"] for item in list_items(node, "settlements") if item.get("failed")]
+
+
+def list_reports(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [line for line in caplog.messages if line.startswith("could not settle")]
 
 
 @pytest.mark.parametrize(
-    ("reserved", "recorded", "finished", "failed"),
+    ("recorded", "committed"),
     [
-        (5, [], None, None),
-        (5, [1, 2.5], 3, 3),
-        (5, [{"tokens": 2}], {"tokens": 2}, {"tokens": 2}),
-        (TOKENS_AND_IMAGES, [], None, {"tokens": 0, "images": 0}),
-        (
-            TOKENS_AND_IMAGES,
-            [{"tokens": 1}, {"tokens": 7}],
-            {"tokens": 7},
-            {"tokens": 7, "images": 0},
-        ),
-        (TOKENS_AND_IMAGES, [{"tokens": 7}, {"images": 1}], *[{"tokens": 7, "images": 1}] * 2),
-        (TOKENS_AND_IMAGES, [{"tokens": 7}, 0], 0, 0),
+        ([], None),
+        ([1, 2.5], 3),
+        ([{"tokens": 1}, {"tokens": 7}], {"tokens": 7}),
+        ([{"tokens": 7}, {"images": 1}], {"tokens": 7, "images": 1}),
+        ([{"tokens": 7}, 0], 0),
     ],
 )
 def test_leaving_the_with_block_of_a_reservation_commits_the_recorded_cost(
-    connect: Connect, nodes: Nodes, reserved: Any, recorded: Any, finished: Any, failed: Any
+    connect: Connect, nodes: Nodes, recorded: Any, committed: Any
 ) -> None:
     (node,) = nodes(grant)
     client = connect([node.endpoint], timeout_s=60)
-    reservations = [client.reserve(id, "llm", cost=reserved)[1] for id in "abc"]
+    reservations = [client.reserve(id, "llm", cost={"tokens": 50, "images": 2})[1] for id in "abc"]
     for reservation in reservations:
         for cost in recorded:
             reservation.record(cost)
@@ -81,18 +79,62 @@ def test_leaving_the_with_block_of_a_reservation_commits_the_recorded_cost(
         pass
     with pytest.raises(ZeroDivisionError), reservations[2]:
         _ = 1 / 0
-    costs = zip("abc", (finished, finished, failed), strict=True)
-    assert list_settled(node) == [(id, "commit", cost) for id, cost in costs]
+    assert list_settled(node) == [(id, "commit", committed) for id in "abc"]
+    assert list_failed(node) == ["c"]
 
 
-def test_exception_in_the_with_block_of_a_reservation_commits_zero_for_each_named_limit(
-    connect: Connect, nodes: Nodes
+def test_each_rejected_commit_at_the_end_of_a_block_is_logged_instead_of_raised(
+    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     (node,) = nodes(grant)
-    checks = [Check("a", "t", cost={"cap": 5}), Check("b", "t"), Check("c", "t", cost={"sum": 5})]
-    with suppress(ZeroDivisionError), connect([node.endpoint]).reserve_all(checks)[1]:
-        _ = 1 / 0
-    assert list_settled(node) == [("r-1", "commit", {"cap": 0, "sum": 0})]
+    client = connect([node.endpoint], timeout_s=60)
+    reservations = [client.reserve(id, "llm", cost=9)[1] for id in "ab"]
+    node.handler = lambda reply, _: reply.problem(403, "forbidden")
+    for reservation in reservations:
+        with reservation:
+            reservation.record(5)
+    assert list_reports(caplog) == [
+        f'could not settle {{"reservation":"{id}","action":"commit","cost":5}}, which reserved '
+        f'[{{"type":"llm","identifier":"{id}","cost":9}}]: tallykeep returned 403: '
+        "detail of forbidden"
+        for id in "ab"
+    ]
+
+
+def test_handle_made_from_the_id_local_reports_that_it_cannot_bill(
+    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    (node,) = nodes(grant)
+    client = connect([node.endpoint])
+    with pytest.raises(ValueError, match="during an outage"):
+        client.reservation("local").commit(5)
+    with client.reservation("local") as reservation:
+        reservation.extend(1_000)
+        reservation.release()
+    with client.reservation("local") as reservation:
+        reservation.record(7)
+    (report,) = list_reports(caplog)
+    assert '"cost":7' in report
+    assert node.requests == []
+
+
+@pytest.mark.parametrize("code", ["no_leader", "unknown_outcome"])
+def test_unanswered_commit_is_resent_until_close_unless_the_queue_is_full(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, code: str
+) -> None:
+    monkeypatch.setattr(_reports, "SETTLEMENTS_MAX", 1)
+    monkeypatch.setattr(_reports, "RESEND_S", 0)
+    monkeypatch.setattr(_reports, "RESEND_PAUSE_S", 0.01)
+    (node,) = nodes(lambda reply, _: reply.problem(503, code, {"Retry-After": "600"}))
+    with Client([node.endpoint], timeout_s=60) as client:
+        with client.reservation("dropped"), client.reservation("kept"):
+            pass
+        node.handler, count = FAULTS["overloaded"], len(node.requests)
+        wait_for("the commit is resent", lambda: len(node.requests) > count + 3)
+        assert len(list_reports(caplog)) == 1
+    for id, report in zip(("dropped", "kept"), list_reports(caplog), strict=True):
+        assert id in report
+        assert ("may be billed already" in report) == (code == "unknown_outcome")
 
 
 def test_leaving_the_with_block_sends_nothing_after_an_explicit_commit_or_release(
@@ -109,7 +151,7 @@ def test_leaving_the_with_block_sends_nothing_after_an_explicit_commit_or_releas
     assert list_settled(node) == [("a", "commit", 5), ("b", "release", None)]
 
 
-def test_leaving_the_with_block_commits_zero_cost_after_the_server_rejects_an_explicit_commit(
+def test_leaving_the_with_block_commits_as_failed_after_the_server_rejects_an_explicit_commit(
     connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     def respond(reply: Reply, request: ReceivedRequest) -> None:
@@ -121,7 +163,8 @@ def test_leaving_the_with_block_commits_zero_cost_after_the_server_rejects_an_ex
     _, reservation = client.reserve("a", "llm", cost={"tokens": 9})
     with pytest.raises(RequestError), reservation:
         reservation.commit({"typo": 1})
-    assert list_settled(node) == [("a", "commit", {"typo": 1}), ("a", "commit", {"tokens": 0})]
+    assert list_settled(node) == [("a", "commit", {"typo": 1}), ("a", "commit", None)]
+    assert list_failed(node) == ["a"]
 
     # The `with` block raises, and the server then rejects the automatic commit. The client must log
     # the failed commit, because raising a second error would hide the ZeroDivisionError.
@@ -129,8 +172,8 @@ def test_leaving_the_with_block_commits_zero_cost_after_the_server_rejects_an_ex
     reservation.record({"typo": 1})
     with pytest.raises(ZeroDivisionError), reservation:
         _ = 1 / 0
-    line = '{"reservation":"b","action":"commit","cost":{"typo":1}}'
-    wait_for("the commit is logged", lambda: line in caplog.messages)
+    line = '{"reservation":"b","action":"commit","cost":{"typo":1},"failed":true}'
+    assert line in caplog.messages
 
 
 @pytest.mark.parametrize("is_explicit", [True, False])
@@ -322,7 +365,7 @@ def test_a_commit_that_is_undelivered_at_exit_is_logged(nodes: Nodes, tmp_path: 
     (node,) = nodes(FAULTS["overloaded"])
     run_script(tmp_path, program, node.endpoint)
     logged = [json.loads(line) for line in log.read_text().splitlines() if line.startswith("{")]
-    assert logged == [{"reservation": "a", "action": "commit", "cost": 5}]
+    assert logged == [{"reservation": "a", "action": "commit", "cost": 5, "failed": True}]
 
 
 def test_closing_the_client_inside_the_with_block_of_a_reservation_commits_the_recorded_cost(
@@ -335,7 +378,8 @@ def test_closing_the_client_inside_the_with_block_of_a_reservation_commits_the_r
     with reservation:
         reservation.record({"tokens": 2})
         client.close()
-    assert list_settled(node) == [("a", "commit", {"tokens": 2, "images": 0})]
+    assert list_settled(node) == [("a", "commit", {"tokens": 2})]
+    assert list_failed(node) == ["a"]
 
 
 def test_leaving_the_with_block_during_an_outage_retries_the_commit_later_instead_of_raising(

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from signal import SIGKILL
 from typing import Any
@@ -46,8 +47,11 @@ def assert_matches(actual: Any, expected: Any) -> None:
 class Caller:
     """Runs the steps of a scenario, and stores each reservation by name for use in later steps."""
 
-    def __init__(self, client: Any, identifier: str, cluster: InstalledCluster, stop: Stop) -> None:
+    def __init__(
+        self, client: Any, worker: Any, identifier: str, cluster: InstalledCluster, stop: Stop
+    ) -> None:
         self._client = client
+        self._worker = worker
         self._identifier = identifier
         self._cluster = cluster
         self._stop = stop
@@ -68,8 +72,10 @@ class Caller:
         call, arguments = to_snake_case(step["call"]), self._convert(step.get("args", {}))
         if call == "lose_leader":
             return self._lose_leader(step["steps"], **arguments)
+        if call == "sleep":
+            return time.sleep(arguments["duration_ms"] / 1000)
         if "on" in step:
-            return self._end(self._reservations[step["on"]], call, arguments)
+            return self._use_reservation(step, call, arguments)
         if "checks" not in arguments:
             arguments.setdefault(
                 "user_id" if call in ("log", "query") else "identifier", self._identifier
@@ -92,10 +98,13 @@ class Caller:
             arguments["idempotency_key"] = self._identifier + fields["idempotencyKey"]
         return arguments
 
-    def _end(self, reservation: Any, call: str, arguments: dict[str, Any]) -> None:
-        if call == "finish":
+    def _use_reservation(self, step: dict[str, Any], call: str, arguments: dict[str, Any]) -> None:
+        reservation = self._reservations[step["on"]]
+        if call == "hand_over":
+            self._reservations[step["as"]] = self._worker.reservation(reservation.id)
+        elif call == "finish":
             with reservation:
-                pass
+                self.run(step.get("steps", []))
         elif call == "fail":
             with pytest.raises(ZeroDivisionError), reservation:
                 _ = 1 / 0
@@ -110,7 +119,7 @@ class Caller:
         first_round = threading.Barrier(callers + 1, timeout=120)
 
         def run() -> None:
-            caller = Caller(self._client, self._identifier, self._cluster, self._stop)
+            caller = Caller(self._client, self._worker, self._identifier, self._cluster, self._stop)
             try:
                 caller.run(steps)
             finally:
@@ -137,4 +146,5 @@ def url(cluster: InstalledCluster) -> str:
 def test_rate_limit_billing_and_audit_calls_return_the_results_listed_in_scenarios_json(
     connect: Connect, cluster: InstalledCluster, url: str, stop: Stop, name: str
 ) -> None:
-    Caller(connect(url, timeout_s=60), unique_name(), cluster, stop).run(FILE["scenarios"][name])
+    client, worker = connect(url, timeout_s=60), connect(url, timeout_s=60)
+    Caller(client, worker, unique_name(), cluster, stop).run(FILE["scenarios"][name])

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from conftest import Connect
-from tallykeep import Limit, _fallback, network_of
+from conftest import Connect, Nodes
+from tallykeep import Client, Limit, ServerError, _fallback, network_of
 from tallykeep._entry import ENTRY_BYTES_MAX, serialize_entry
 from tallykeep._names import normalize_identifier
 from tallykeep._retry_after import retry_after_s
@@ -63,6 +63,7 @@ def test_every_section_of_vectors_json_has_a_test() -> None:
         "names",
         "networks",
         "retry_after",
+        "may_have_been_applied",
         "costs",
         "fallback",
         *entries,
@@ -113,6 +114,17 @@ def test_retry_after_header_is_parsed_as_seconds_or_a_date_and_ignored_if_invali
     assert (None if wait_s is None else wait_s * 1000) == case["wait_ms"]
 
 
+@cases("may_have_been_applied")
+def test_failed_request_may_have_been_applied_unless_its_response_rules_that_out(
+    nodes: Nodes, case: Any
+) -> None:
+    problem, headers = {"code": case["code"]}, {"Retry-After": "600"}
+    (node,) = nodes(lambda reply, _: reply.json(case["status"], problem, headers))
+    with Client([node.endpoint], timeout_s=60) as client, pytest.raises(ServerError) as raised:
+        client.charge("a", "t")
+    assert raised.value._in_doubt == case["may_have_been_applied"]
+
+
 @pytest.mark.parametrize("decider", ["cluster", "local", "allow", "deny"])
 def test_fractional_costs_are_rounded_up_and_invalid_costs_are_denied(
     connect: Connect, cluster: InstalledCluster, decider: str
@@ -142,6 +154,7 @@ def test_checks_during_an_outage_return_the_counts_and_reset_times_listed_in_vec
         limits = [parse_limit(limit) for limit in step.get("limits", case["limits"])]
         decision = client.check(step["identifier"], "t", limits=limits, cost=step["cost"])
         assert (decision.allowed, decision.counted) == (step["allowed"], False), step
+        assert decision.reason == (None if decision.allowed else "outage"), step
         if "remaining" not in step:
             continue
         wait_s, reset_ms = step["retry_after_s"], step["reset_ms"]

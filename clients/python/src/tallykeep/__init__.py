@@ -19,7 +19,18 @@ from .errors import (
     ServerError,
     TallykeepError,
 )
-from .results import Check, Decision, Entry, FeedItem, FeedPage, Filter, Limit, LimitDecision, Page
+from .results import (
+    Check,
+    Decision,
+    Entry,
+    FeedItem,
+    FeedPage,
+    Filter,
+    Limit,
+    LimitDecision,
+    Page,
+    Reason,
+)
 
 __all__ = [
     "AsyncClient",
@@ -38,6 +49,7 @@ __all__ = [
     "OutageError",
     "Page",
     "ProtocolError",
+    "Reason",
     "RequestError",
     "Reservation",
     "ServerError",

@@ -27,7 +27,17 @@ from ._entry import lossy_json, to_json
 from ._http import Connection, Response
 from ._names import normalize_identifier, normalize_name, require_identifier
 from .errors import ProtocolError, RequestError, ServerError, TallykeepError
-from .results import Decision, Entry, FeedItem, FeedPage, Filter, LimitDecision, OnExpiry, Page
+from .results import (
+    Decision,
+    Entry,
+    FeedItem,
+    FeedPage,
+    Filter,
+    LimitDecision,
+    OnExpiry,
+    Page,
+    Reason,
+)
 
 TTL_MS_MAX = 24 * 60 * 60 * 1000
 # Python's limit on the number of digits when it parses an int.
@@ -36,6 +46,18 @@ _INT_DIGITS_MAX = 4300
 _RETRYABLE_STATUSES = {408, 429, *range(500, 600)} - {507}
 # The program stalled while sending the body, or the body was truncated in transit.
 _BODY_CODES = ("slow_body", "broken_body")
+# A request that got a 5xx may have been applied, unless the response has one of these codes.
+_UNAPPLIED_CODES = {
+    "no_leader",
+    "not_recorded",
+    "not_yet_supported",
+    "overloaded",
+    "idempotency_keys_full",
+    "insufficient_storage",
+    "object_full",
+    "objects_full",
+    "reservations_full",
+}
 _FILTERS = {
     "start_time_ms": "startTime",
     "end_time_ms": "endTime",
@@ -94,11 +116,16 @@ class Atomic(NamedTuple):
     on_expiry: OnExpiry = "charge"
 
 
-class Settlement(NamedTuple):
+@dataclass(slots=True)
+class Settlement:
     """A commit or a release: the reservation's id, and the item of ``POST /settle/batch``."""
 
     id: str
     json: bytes
+    checks: Sequence[ValidCheck]
+    """What was reserved. It is empty if only the id is known."""
+    in_doubt: bool = False
+    """Whether an earlier call may have applied the settlement."""
 
 
 Reserved = tuple[Decision, str | None]
@@ -180,10 +207,19 @@ def validate_cost(cost: object) -> Cost:
     return rounded
 
 
-def settle(id: str, action: Literal["commit", "release"], cost: Cost | None = None) -> Settlement:
+def settle(
+    id: str,
+    action: Literal["commit", "release"],
+    cost: Cost | None = None,
+    *,
+    failed: bool = False,
+    checks: Sequence[ValidCheck] = (),
+) -> Settlement:
     """Builds an item of ``POST /settle/batch``. Without a cost, a commit keeps the reserved one."""
     item = b'{"reservation":%s,"action":"%s"' % (to_json(id), action.encode())
-    return Settlement(id, item + (b"}" if cost is None else b',"cost":%s}' % to_json(cost)))
+    if cost is not None:
+        item += b',"cost":%s' % to_json(cost)
+    return Settlement(id, item + (b',"failed":true}' if failed else b"}"), checks)
 
 
 def settle_batch(items: list[Settlement], key: str | None) -> BatchRequest[str]:
@@ -193,10 +229,19 @@ def settle_batch(items: list[Settlement], key: str | None) -> BatchRequest[str]:
     return Request("/settle/batch", read, body, _encode_key(key), settles=True)
 
 
-def extend(id: str, ttl_ms: int) -> Request[Json]:
-    body = b'{"ttlMs":%d}' % validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX)
-    path = f"/reservations/{quote(id, safe='')}/extend"
-    return Request(path, _read_object("state", str), body, settles=True)
+def extend(id: str, ttl_ms: int) -> Request[int]:
+    """Builds a request that sets a reservation's ttl, and returns the milliseconds left."""
+    return _build_extension(id, b'{"ttlMs":%d}' % validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX))
+
+
+def renew(id: str) -> Request[int]:
+    """Like :meth:`extend`, but uses the reserved ttl, and never shortens the time left."""
+    return _build_extension(id, b"{}")
+
+
+def _build_extension(id: str, body: bytes) -> Request[int]:
+    path, read = f"/reservations/{quote(id, safe='')}/extend", _read_object("expiresInMs", int)
+    return Request(path, lambda response: read(response)["expiresInMs"], body, settles=True)
 
 
 def refund(
@@ -231,19 +276,22 @@ def change_account(path: str, identifier: object, type: str, **fields: object) -
     return Request(path, _parse_success, body)
 
 
-def read_account(path: str, identifier: object, type: str, list_field: str) -> Request[Json]:
-    """Builds a ``GET`` of ``/grants`` or ``/terms``, whose response must have ``list_field``."""
+def get_terms(identifier: object, type: str) -> Request[Json]:
     fields = _limiter_fields(require_identifier(identifier), type)
-    path = f"{path}?{urlencode(fields, quote_via=quote)}"
-    return Request(path, _read_object(list_field, list), method="GET", is_read=True)
+    path = f"/terms?{urlencode(fields, quote_via=quote)}"
+    return Request(path, _read_object("limits", list), method="GET", is_read=True)
 
 
-def usage(identifier: object, type: str | None, filters: Mapping[str, object]) -> Request[Json]:
-    """Builds a ``GET /usage``. The identifier ``...`` selects all identifiers."""
+def list_accounts(
+    path: str, list_field: str, identifier: object, type: str | None, filters: Mapping[str, object]
+) -> Request[Json]:
+    """Builds a ``GET`` of ``/usage`` or ``/grants``, whose response must have ``list_field``. The
+    identifier ``...`` selects all identifiers.
+    """
     fields = {_FILTERS.get(name, name): value for name, value in filters.items()} | {"type": type}
     fields["identifier"] = None if identifier is ... else require_identifier(identifier)
-    path = f"/usage?{urlencode(_drop_none(fields), quote_via=quote)}"
-    return Request(path, _parse_success, method="GET", is_read=True)
+    path = f"{path}?{urlencode(_drop_none(fields), quote_via=quote)}"
+    return Request(path, _read_object(list_field, list), method="GET", is_read=True)
 
 
 def log_batch(bodies: list[bytes], key: str | None) -> BatchRequest[str]:
@@ -387,7 +435,9 @@ def _problem_error(response: Response, status: int, problem: Mapping[str, Any]) 
         id = response.headers.get(b"x-request-id")
         which = "" if id is None else f" (request {id.decode('latin-1')})"
         message = f"tallykeep at {response.endpoint} returned {status}: {detail}{which}"
-        return ServerError(message, status=status, code=code, retryable=retryable)
+        error = ServerError(message, status=status, code=code, retryable=retryable)
+        error._in_doubt = status >= 500 and code not in _UNAPPLIED_CODES
+        return error
     if status < 400 or code is None:
         return _protocol_error(response, f"is {status} {detail}")
     return RequestError(f"tallykeep returned {status}: {detail}", status=status, code=code)
@@ -432,8 +482,9 @@ def _parse_decision(fields: Mapping[str, Any]) -> Decision | None:
         return None
     would_deny, limit = fields.get("wouldDeny") is True, fields.get("limit")
     state, balance = (allowed, remaining, reset_time_ms, retry_after_ms), fields.get("balance")
+    reason = _parse_reason(fields)
     if "limits" not in fields and "results" not in fields:
-        return Decision(*state, (), would_deny, balance=balance, limit=limit)
+        return Decision(*state, (), would_deny, balance=balance, limit=limit, reason=reason)
     try:
         limits = tuple(_parse_limit_decision(one) for one in fields.get("limits", ()))
         each = [_parse_decision(one) for one in fields.get("results", ())]
@@ -442,7 +493,13 @@ def _parse_decision(fields: Mapping[str, Any]) -> Decision | None:
     results = tuple(one for one in each if one is not None)
     if len(results) < len(each):
         return None
-    return Decision(*state, limits, would_deny, results, balance=balance, limit=limit)
+    return Decision(
+        *state, limits, would_deny, results, balance=balance, limit=limit, reason=reason
+    )
+
+
+def _parse_reason(fields: Mapping[str, Any]) -> Reason | None:
+    return None if fields["allowed"] else fields.get("reason", "rate_limited")
 
 
 def _parse_reserved(fields: Json) -> Reserved | None:
@@ -462,6 +519,9 @@ def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:
         balance=fields.get("balance"),
         soft=fields.get("soft") is True,
         would_deny=fields.get("wouldDeny") is True,
+        reason=_parse_reason(fields),
+        held=fields.get("held"),
+        skipped=fields.get("skipped") is True,
     )
 
 

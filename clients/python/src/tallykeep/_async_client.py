@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Unpack
@@ -40,6 +41,7 @@ class AsyncClient:
         limiter_binding: str | None = None,
         log_binding: str | None = None,
         ssl_context: ssl.SSLContext | None = None,
+        renew_reservations: bool = True,
     ) -> None:
         """Creates a client. Does no I/O.
 
@@ -58,6 +60,7 @@ class AsyncClient:
             log_binding: the binding of the audit log, if it is not the default binding.
             ssl_context: replaces the context for ``https`` endpoints, which trusts the CA in the
                 connection string, or else the system's CAs.
+            renew_reservations: whether a reservation's ``with`` block keeps it from expiring.
         """
         limits = [fallback_limit] if isinstance(fallback_limit, Limit) else fallback_limit
         default_token, ca = None, None
@@ -76,6 +79,7 @@ class AsyncClient:
             limiter_binding=_settings.encode_binding("limiter_binding", limiter_binding),
             log_binding=_settings.encode_binding("log_binding", log_binding),
             ssl_context=ssl_context,
+            renew_reservations=renew_reservations,
         )
         self._session = Session(settings)
 
@@ -191,6 +195,8 @@ class AsyncClient:
         Returns the response of ``POST /refund``. ``refunded`` is the number of refunded requests,
         or the largest such number if there are several limits. If metered limits were refunded,
         ``metered`` has the ``overage``, ``credits`` and ``allowance`` that each returned, by name.
+        ``expired`` and ``revoked`` are the parts of ``credits`` that cannot be used again, and
+        ``unrefunded`` is what stays billed because the refund reached a bound.
 
         ``amount`` is the number of requests to refund in each limit: 0 to 2^53-1, or a number for
         each limit name, such as ``{"tokens": 300}``. Omitted limits get no refund. With
@@ -220,9 +226,9 @@ class AsyncClient:
         :meth:`AsyncReservation.commit` replaces. A limit may have the algorithm ``"concurrency"``:
         the request then counts until it is committed or released.
 
-        Unless it is settled or extended, the reservation expires after ``ttl_ms``, 1 to 86,400,000
-        (a day), or up to an eighth later. If ``on_expiry`` is ``"release"``, its cost is then
-        refunded, and with ``"charge"`` it stays counted.
+        Unless it is settled, extended or in a ``with`` block, the reservation expires after
+        ``ttl_ms``, 1 to 86,400,000 (a day), or up to an eighth later. If ``on_expiry`` is
+        ``"release"``, its cost is then refunded, and with ``"charge"`` it stays counted.
 
         A cancelled call releases its reservation, unless it has an ``idempotency_key``: repeating
         the call then returns that reservation. Other arguments and errors as for :meth:`check`.
@@ -250,12 +256,20 @@ class AsyncClient:
     async def _decide(
         self, atomic: _api.Atomic, key: str | None, wait_s: float
     ) -> tuple[Decision, AsyncReservation | None]:
-        attempt = self._session.check_atomically
-        call = wait_for_turn(attempt, atomic, key, wait_s) if wait_s else attempt(atomic, key)
-        decision, held = await call
-        if held is None:
+        if wait_s:
+            return await wait_for_turn(self._decide_once, atomic, key, wait_s)
+        return await self._decide_once(atomic, key)
+
+    async def _decide_once(
+        self, atomic: _api.Atomic, key: str | None
+    ) -> tuple[Decision, AsyncReservation | None]:
+        sent_s = time.monotonic()
+        decision, held = await self._session.check_atomically(atomic, key)
+        if held is None or atomic.ttl_ms is None:
             return decision, None
-        return decision, AsyncReservation(self._session, held, atomic.checks)
+        reservation = AsyncReservation(self._session, held, atomic.checks)
+        reservation._renewal.set_expiry(sent_s, atomic.ttl_ms)
+        return decision, reservation
 
     def reservation(self, id: str) -> AsyncReservation:
         """Returns a handle to an existing reservation, such as another process's. Does no I/O."""
@@ -282,7 +296,8 @@ class AsyncClient:
         """Returns one page of ``GET /usage``, for all identifiers if ``identifier`` is omitted. The
         README lists the names in ``query``.
         """
-        return await self._session.execute(_api.usage(identifier, type, query))
+        request = _api.list_accounts("/usage", "periods", identifier, type, query)
+        return await self._session.execute(request)
 
     async def grant(
         self,
@@ -308,17 +323,27 @@ class AsyncClient:
         request = _api.change_account("/grants/revoke", identifier, type, id=id, amount=amount)
         return await self._session.execute(request)
 
-    async def list_grants(self, identifier: object, type: str) -> Json:
-        """Returns an identifier's credits: the ``grants`` that have a balance, in the order of use,
-        and the credits that refunds have ``returned``, by limit name.
+    async def list_grants(
+        self,
+        identifier: object = ...,
+        type: str | None = None,
+        *,
+        limit: int | None = None,
+        cursor: str | None = None,
+    ) -> Json:
+        """Returns one page of the ``grants`` that have a balance, for all identifiers if
+        ``identifier`` is omitted. An identifier's grants are on one page, in the order of use.
+        ``limit`` is the page size. Every page but the last has a ``cursor``, even if it is empty.
         """
-        return await self._session.execute(_api.read_account("/grants", identifier, type, "grants"))
+        query = {"limit": limit, "cursor": cursor}
+        request = _api.list_accounts("/grants", "grants", identifier, type, query)
+        return await self._session.execute(request)
 
     async def get_terms(self, identifier: object, type: str) -> Json:
         """Returns an identifier's ``plan``, ``pendingPlan``, ``overrides``, ``block`` and
         ``billingPeriod``, and the ``limits`` that result from them.
         """
-        return await self._session.execute(_api.read_account("/terms", identifier, type, "limits"))
+        return await self._session.execute(_api.get_terms(identifier, type))
 
     async def change_terms(
         self,
@@ -328,11 +353,15 @@ class AsyncClient:
         plan: str | None = None,
         pending_plan: Json | None = None,
         billing_period: Json | None = None,
+        overrides: Json | None = None,
+        block: Json | None = None,
         remove: Sequence[Term] = (),
+        remove_overrides: Sequence[str] | None = None,
         confirm: bool = False,
     ) -> Json:
         """Sets or removes some terms of an identifier, atomically, and leaves the others unchanged.
-        Returns the result as :meth:`get_terms` does. The token needs the scope ``billing``.
+        Returns the result as :meth:`get_terms` does. The token needs the scope ``billing``, or
+        ``admin`` for overrides and blocks under a policy without a metered limit.
 
         Args:
             identifier: see :meth:`refund`.
@@ -343,12 +372,17 @@ class AsyncClient:
                 policy's own limits apply from then on.
             billing_period: when the identifier's periods begin: an ``anchorTime``, a ``timeZone``
                 or both.
-            remove: the terms to remove: ``"plan"``, ``"pendingPlan"`` or ``"billingPeriod"``.
+            overrides: changes by limit name, such as ``{"tokens": {"requests": 5000}}``, each with
+                an optional ``expiresTime``.
+            block: denies all requests: ``{}``, or ``{"expiresTime": time_ms}``.
+            remove: any of ``"plan"``, ``"pendingPlan"``, ``"billingPeriod"`` and ``"block"``.
+            remove_overrides: the names of the limits whose overrides to remove.
             confirm: allows a change of the billing period that ends an open metered period.
 
         Errors as for :meth:`charge`. The call is safe to repeat.
         """
-        fields = {"plan": plan, "pendingPlan": pending_plan, "billingPeriod": billing_period}
+        fields: Json = {"plan": plan, "pendingPlan": pending_plan, "billingPeriod": billing_period}
+        fields |= {"overrides": overrides, "block": block, "removeOverrides": remove_overrides}
         request = _api.change_account(
             "/terms", identifier, type, **fields, remove=remove, confirm=confirm
         )

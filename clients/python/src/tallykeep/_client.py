@@ -78,11 +78,15 @@ class Reservation:
         self._inner.record(cost)
 
     def __enter__(self) -> Reservation:
-        self._inner._open_block()
+        self._inner._open_block(_loop.start())
         return self
 
     def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        _loop.run(self._inner.__aexit__(raised), is_cancellable=False)
+        try:
+            _loop.run(self._inner.__aexit__(raised), is_cancellable=False)
+        except _loop.DeadlockError as error:
+            if self._inner._close_block():
+                self._inner._give_up(error, failed=raised is not None)
 
 
 class Client:

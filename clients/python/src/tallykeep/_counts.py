@@ -23,6 +23,8 @@ class _Count(NamedTuple):
     """Requests used. A token bucket stores requests times ``window_ms``, so refills are exact."""
     at_ms: int
     end_ms: int
+    start_ms: int = 0
+    """Identifies a window, whose end a concurrency limit postpones. 0 for a token bucket."""
 
 
 class Rule:
@@ -52,12 +54,18 @@ class Rule:
     def add(self, count: _Count | None, cost: int, now_ms: int) -> _Count:
         """Returns ``count`` advanced to ``now_ms``, with the cost added."""
         if count is None:
-            count = _Count(0, now_ms, now_ms + self.window_ms)
+            count = _Count(0, now_ms, now_ms + self.window_ms, now_ms)
+        elif self.is_concurrency and cost > 0:
+            count = self.keep_slots(count, now_ms)
         if not self.is_bucket:
-            return _Count(max(0, count.used + cost), now_ms, count.end_ms)
+            return _Count(max(0, count.used + cost), now_ms, count.end_ms, count.start_ms)
         refilled = max(0, count.used - (now_ms - count.at_ms) * self.requests)
         used = refilled + cost * self._unit
         return _Count(used, now_ms, now_ms + _ceil_div(used, max(1, self.requests)))
+
+    def keep_slots(self, count: _Count, now_ms: int) -> _Count:
+        """Postpones the expiry of all concurrency slots. Sharing one expiry bounds the memory."""
+        return count._replace(end_ms=max(count.end_ms, now_ms + self.window_ms))
 
     def refund(self, count: _Count, cost: int, since_ms: int, now_ms: int) -> _Count:
         """Returns ``count`` minus a cost, except for what a bucket refilled after ``since_ms``."""
@@ -78,9 +86,8 @@ class Rule:
         """Builds the decision. ``epoch_ms`` is the Unix time at which the counters' clock was 0."""
         remaining = max(0, self.capacity - _ceil_div(count.used, self._unit))
         reset_ms = epoch_ms + count.end_ms
-        return LimitDecision(
-            self.name, self.capacity, not wait_ms, remaining, reset_ms, wait_ms or None
-        )
+        state = not wait_ms, remaining, reset_ms, wait_ms or None
+        return LimitDecision(self.name, self.capacity, *state, reason="outage" if wait_ms else None)
 
 
 class Claim(NamedTuple):
@@ -92,12 +99,12 @@ class Claim(NamedTuple):
 
 
 class CountedClaim(NamedTuple):
-    """A claim that was counted, with its counter's slot, the time, and the end of the window."""
+    """A claim that was counted, with its counter's slot, the time, and the start of the window."""
 
     claim: Claim
     slot: int
     at_ms: int
-    end_ms: int
+    start_ms: int
 
 
 class Counts:
@@ -128,7 +135,7 @@ class Counts:
             wait_ms = SWEEP_MS if slot is None else rule.wait_ms(current, claim.cost)
             if claim.cost and not wait_ms and slot is not None:
                 changed[rule.key, slot] = after
-            counted = CountedClaim(claim, slot or 0, now_ms, after.end_ms)
+            counted = CountedClaim(claim, slot or 0, now_ms, after.start_ms)
             steps.append((counted, before, after, wait_ms))
         is_allowed = not any(wait_ms for *_, wait_ms in steps)
         if is_allowed:
@@ -150,8 +157,15 @@ class Counts:
             return
         count = self._tables.get(rule.key, {}).get(counted.slot)
         # Do not refund to a later window, which never counted the claim.
-        if count is not None and (rule.is_bucket or count.end_ms == counted.end_ms):
+        if count is not None and count.start_ms == counted.start_ms:
             self._put(rule.key, counted.slot, rule.refund(count, -more, counted.at_ms, now_ms))
+
+    def renew(self, counted: CountedClaim, now_ms: int) -> None:
+        """Keeps the slots of a concurrency limit for another ttl, unless they have expired."""
+        rule = counted.claim.rule
+        count = self._tables.get(rule.key, {}).get(counted.slot)
+        if count is not None and count.start_ms == counted.start_ms and now_ms < count.end_ms:
+            self._put(rule.key, counted.slot, rule.keep_slots(count, now_ms))
 
     def reset(self, type: str | None, identifier: str, name: str | None) -> None:
         """Deletes the identifier's own unmetered counters, or only those of the limit ``name``."""

@@ -16,7 +16,7 @@ from ._reports import Reports
 from ._settings import Settings
 from ._throttled_log import ThrottledLog
 from .errors import RequestError
-from .results import Decision, LimitDecision
+from .results import Decision, LimitDecision, Reason
 
 # Maximum number of cached policies and plans, and of identifiers with terms. The oldest is evicted.
 CACHED_MAX = 10_000
@@ -44,6 +44,7 @@ class Held(NamedTuple):
     """The limits that a commit may name, or None if a policy is unknown."""
     needs_names: bool = False
     """Whether metered limits were reserved with different costs, and so have different units."""
+    ttl_ms: int = 0
 
 
 def read_clock() -> tuple[int, int]:
@@ -52,9 +53,10 @@ def read_clock() -> tuple[int, int]:
     return now_ns // 10**6, (time.time_ns() - now_ns) // 10**6
 
 
-def deny(count: int = 0, wait_ms: int | None = None) -> Decision:
+def deny(reason: Reason, count: int = 0, wait_ms: int | None = None) -> Decision:
     """Returns a denial with ``count`` per-check results. Without ``wait_ms``, it is permanent."""
-    denial = Decision(False, 0, sum(read_clock()) + (wait_ms or 0), wait_ms, counted=False)
+    reset_ms = sum(read_clock()) + (wait_ms or 0)
+    denial = Decision(False, 0, reset_ms, wait_ms, counted=False, reason=reason)
     return replace(denial, results=(denial,) * count)
 
 
@@ -109,7 +111,7 @@ class Fallback:
             claims = [_build_claims(*one, ttl_ms or 0) for one in zip(checks, configs, strict=True)]
             flat = [claim for each in claims for claim in each or ()]
             if waits_ms := {*map(self._rule_out, checks, defined, stages, claims)} - {0}:
-                return deny(len(checks), None if None in waits_ms else RETRY_MS_MAX), None
+                return deny("outage", len(checks), None if None in waits_ms else RETRY_MS_MAX), None
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
                 message = "a concurrency limit needs a reservation"
                 raise RequestError(message, status=400, code="reservation_required")
@@ -121,7 +123,7 @@ class Fallback:
             elif self._settings.fallback == "allow":
                 results, claimed = [_combine_limits([], now_ms + epoch_ms)] * len(checks), []
             else:
-                return deny(len(checks), RETRY_MS_MAX), None
+                return deny("outage", len(checks), RETRY_MS_MAX), None
         decision = replace(_strictest(results), limits=(), results=tuple(results))
         if not decision.allowed:
             return _shorten_denial(decision, now_ms + epoch_ms), None
@@ -131,7 +133,7 @@ class Fallback:
             if report and (limits is None or _list_metered(limits))
         ]
         if ttl_ms is not None:
-            return decision, _build_held([*claimed, *usage], checks, defined)
+            return decision, _build_held([*claimed, *usage], checks, defined, ttl_ms)
         self.settle(Held(usage), None)
         return decision, None
 
@@ -157,6 +159,14 @@ class Fallback:
             used = reserved if cost is None else rule.cost_for_limit(cost, reserved)
             with self._lock:
                 self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
+
+    def renew(self, held: Held) -> int:
+        """Keeps a local reservation's concurrency slots, and returns the milliseconds left."""
+        with self._lock:
+            for entry in held.entries:
+                if isinstance(entry, CountedClaim) and entry.claim.rule.is_concurrency:
+                    self._counts.renew(entry, read_clock()[0])
+        return held.ttl_ms
 
     def reset(self, type: str | None, identifier: str, name: str | None) -> None:
         """Deletes the unmetered counters of an identifier, or only those of the limit ``name``."""
@@ -220,7 +230,10 @@ def _list_consulted(cost: dict[str, int], metered: list[str]) -> list[str]:
 
 
 def _build_held(
-    entries: list[CountedClaim | Usage], checks: Sequence[ValidCheck], defined: list[Config | None]
+    entries: list[CountedClaim | Usage],
+    checks: Sequence[ValidCheck],
+    defined: list[Config | None],
+    ttl_ms: int,
 ) -> Held:
     """Returns a reservation of ``entries``, with the rules for the cost of its commit."""
     names, metered_costs = set(), set()
@@ -233,7 +246,7 @@ def _build_held(
             elif cost is not None:
                 names.add(name)
                 metered_costs.add(cost)
-    return Held(entries, None if None in defined else names, len(metered_costs) > 1)
+    return Held(entries, None if None in defined else names, len(metered_costs) > 1, ttl_ms)
 
 
 # Rule 13 of docs/reference/counting.md.
@@ -260,7 +273,7 @@ def _combine_limits(limits: list[LimitDecision], wall_ms: int) -> Decision:
         return Decision(True, REQUESTS_MAX, wall_ms, counted=False)
     one, each = _strictest(limits), tuple(limits) if len(limits) > 1 else ()
     state = one.allowed, one.remaining, one.reset_time_ms, one.retry_after_ms
-    return Decision(*state, each, counted=False, limit=one.limit)
+    return Decision(*state, each, counted=False, limit=one.limit, reason=one.reason)
 
 
 def _shorten_denial(decision: Decided, wall_ms: int) -> Decided:

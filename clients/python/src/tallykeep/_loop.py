@@ -32,6 +32,10 @@ _resettables: WeakSet[Any] = WeakSet()
 reset_after_fork = _resettables.add
 
 
+class DeadlockError(RuntimeError):
+    """The caller cannot wait for the loop, so its call was not started."""
+
+
 class SteadyTask(asyncio.Task[None]):
     """A task that ignores ``cancel``, so that ``asyncio.run`` waits for it before it returns."""
 
@@ -134,11 +138,11 @@ def run(coroutine: Coroutine[Any, Any, T], *, is_cancellable: bool = True) -> T:
     wait, the coroutine is cancelled, unless ``is_cancellable`` is false.
 
     Raises:
-        RuntimeError: the call would deadlock.
+        DeadlockError: the call would deadlock.
     """
     if sys.is_finalizing() or threading.current_thread() is _thread:
         coroutine.close()
-        raise RuntimeError(
+        raise DeadlockError(
             "tallykeep cannot be called during interpreter shutdown or by its own log handlers"
         )
     future = asyncio.run_coroutine_threadsafe(coroutine, start())

@@ -131,10 +131,13 @@ class Nodes:
                     if error is None:
                         assert isinstance(outcome, Response)
                         self._record_success(target.node, outcome, overtaken)
-                        if outcome.status == 507 and request.in_doubt:
-                            raise parse_error(outcome)
+                        if outcome.status == 507:
+                            error = parse_error(outcome)
+                            request.in_doubt |= error._in_doubt
+                            if request.in_doubt:
+                                raise error
                         return outcome
-                    request.in_doubt |= _may_have_applied(outcome, error)
+                    request.in_doubt |= error._in_doubt
                     _record_failure(target, outcome, error)
                     last = error if isinstance(error, OutageError) else last
                     next_s = 0.0
@@ -253,7 +256,9 @@ def _retryable_error(response: Response) -> OutageError | None:
         error = parse_error(response)
         return error if isinstance(error, OutageError) and error.retryable else None
     if _is_truncated(response):
-        return NoResponseError(f"the response of {response.endpoint} was truncated", retryable=True)
+        lost = NoResponseError(f"the response of {response.endpoint} was truncated", retryable=True)
+        lost._in_doubt = True
+        return lost
     return None
 
 
@@ -266,13 +271,6 @@ def _is_truncated(response: Response) -> bool:
     except ValueError:
         return response.headers.get(b"content-type", b"").lower().startswith(b"application/json")
     return False
-
-
-def _may_have_applied(outcome: Response | TallykeepError, error: TallykeepError) -> bool:
-    if not isinstance(outcome, Response):
-        return error._in_doubt
-    # A response without a code was truncated, or is from a proxy.
-    return outcome.status // 100 != 4 and error.code in (None, "unknown_outcome", "internal")
 
 
 def _record_failure(

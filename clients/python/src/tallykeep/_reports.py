@@ -5,7 +5,6 @@ import atexit
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
 from itertools import islice
 from typing import Any
 from weakref import WeakSet
@@ -19,11 +18,12 @@ from .errors import OutageError, TallykeepError
 
 logger = logging.getLogger("tallykeep.usage")
 
-# How long an unacknowledged request is resent.
+# How long an unacknowledged request is resent, if only its idempotency key makes that safe.
 RESEND_S = 300.0
 RESEND_PAUSE_S = 1.0
 SUMS_MAX = 100_000
-# This many charges fit into a request, even with the longest names.
+SETTLEMENTS_MAX = 100_000
+# This many charges or settlements fit into a request, even with the longest names.
 BATCH_MAX = 250
 
 Execute = Callable[[Request[Any]], Awaitable[Any]]
@@ -34,15 +34,9 @@ async def resend(
 ) -> Any:
     """Sends a request with one idempotency key, until it gets a response or ``retry`` is false."""
     request.resend_s = RESEND_S
-    return await _repeat(partial(execute, request), since_s, retry)
-
-
-async def _repeat(
-    send: Callable[[], Awaitable[Any]], since_s: float, retry: Callable[[Exception], bool]
-) -> Any:
     while time.monotonic() < since_s + RESEND_S:
         try:
-            return await send()
+            return await execute(request)
         except OutageError as error:
             if not error.retryable or not retry(error):
                 raise
@@ -50,14 +44,30 @@ async def _repeat(
     raise OutageError(f"no acknowledgement within {RESEND_S:g} s")
 
 
+def log_unsettled(settlement: Settlement, reason: object) -> None:
+    """Logs what is known of a failed settlement, and then its item for ``POST /settle/batch``."""
+    item = settlement.json.decode()
+    reserved = [
+        {"type": one.type, "identifier": one.identifier, "cost": one.cost}
+        for one in settlement.checks
+    ]
+    known = f", which reserved {to_json(reserved).decode()}" if reserved else ""
+    doubt = " (it may be billed already)" if settlement.in_doubt or _is_in_doubt(reason) else ""
+    logger.error("could not settle %s%s: %s%s", item, known, reason, doubt)
+    logger.error("%s", item)
+
+
+def _is_in_doubt(outcome: object) -> bool:
+    return isinstance(outcome, TallykeepError) and outcome._in_doubt
+
+
 # All work is done on the background loop. So it needs no lock, outlives the application's event
 # loops, and does not keep the process alive.
 class Reports:
     """The charges and settlements that one client has yet to deliver."""
 
-    def __init__(self, execute: Execute, settle: Callable[[Settlement], Awaitable[None]]) -> None:
+    def __init__(self, execute: Execute) -> None:
         self._execute = execute
-        self._send_settlement = settle
         self._reset_state()
         _loop.reset_after_fork(self)
         _instances.add(self)
@@ -67,7 +77,7 @@ class Reports:
         self._sums: dict[object, dict[str, Any]] = {}
         self._settling: dict[str, Settlement] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_draining = self._is_closing = False
+        self._is_draining = self._is_settling = self._is_closing = False
         self._log = ThrottledLog(logger, "charges that were not reported")
 
     def charge(self, type: str | None, identifier: str, cost: Cost, time_ms: int) -> None:
@@ -78,19 +88,32 @@ class Reports:
             self.loop = _loop.start()
             self.loop.call_soon_threadsafe(self._add, charge)
 
-    def settle(self, settlement: Settlement) -> None:
-        """Sends a commit or release in the background, and logs it if that fails."""
-        # The first settlement of a reservation wins, and a caller's own retries add no tasks.
-        if settlement.id not in self._settling:
-            self._settling[settlement.id] = settlement
+    def settle(self, settlement: Settlement, error: Exception | None = None) -> None:
+        """Sends a commit or release in the background, and logs it if that fails. ``error`` is the
+        outcome of the caller's own attempt.
+        """
+        settlement.in_doubt |= _is_in_doubt(error)
+        queued = self._settling.get(settlement.id)
+        if queued is not None and queued.json == settlement.json:
+            queued.in_doubt |= settlement.in_doubt
+        elif queued is not None:
+            log_unsettled(settlement, "a different settlement of the reservation is queued")
+        elif len(self._settling) >= SETTLEMENTS_MAX:
+            log_unsettled(settlement, "too many settlements are queued")
+        else:
             self.loop = _loop.start()
-            self.loop.call_soon_threadsafe(self._spawn, self._settle(settlement))
+            self._settling[settlement.id] = settlement
+            self.loop.call_soon_threadsafe(self._start_settling)
 
     def log_undelivered(self) -> None:
         """Logs the charges and settlements that are still queued when the program exits."""
-        charges = [to_json(charge) for charge in list(self._sums.values())]
-        for report in charges + [one.json for one in list(self._settling.values())]:
-            self._give_up(report, "the program exited before the cluster responded")
+        reason = "the program exited before the cluster responded"
+        for charge in list(self._sums.values()):
+            self._give_up(to_json(charge), reason)
+        for settlement in list(self._settling.values()):
+            # An attempt may be in flight.
+            settlement.in_doubt = True
+            log_unsettled(settlement, reason)
 
     async def close(self) -> None:
         """Makes a last attempt, and logs what remains. Must run on ``loop`` if that is set."""
@@ -152,13 +175,33 @@ class Reports:
             if isinstance(result, Exception):
                 self._give_up(to_json(charge), result)
 
-    async def _settle(self, settlement: Settlement) -> None:
-        send = partial(self._send_settlement, settlement)
-        try:
-            await _repeat(send, time.monotonic(), lambda _: not self._is_closing)
-        except (RuntimeError, TallykeepError) as error:
-            self._give_up(settlement.json, error)
-        self._settling.pop(settlement.id, None)
+    def _start_settling(self) -> None:
+        if not self._is_settling:
+            self._is_settling = True
+            self._spawn(self._drain_settlements())
+
+    async def _drain_settlements(self) -> None:
+        # The queue is copied, because other threads add to it.
+        while queued := list(self._settling.values()):
+            batch = queued[:BATCH_MAX]
+            try:
+                results = await self._execute(_api.settle_batch(batch, None))
+            except (RuntimeError, TallykeepError) as error:
+                # `close` must not wait for a timeout for each further batch.
+                batch = queued if self._is_closing else batch
+                results = [error] * len(batch)
+            must_pause = False
+            for settlement, result in zip(batch, results, strict=True):
+                del self._settling[settlement.id]
+                if isinstance(result, OutageError) and not self._is_closing:
+                    settlement.in_doubt |= result._in_doubt
+                    self._settling[settlement.id] = settlement
+                    must_pause = True
+                elif isinstance(result, Exception):
+                    log_unsettled(settlement, result)
+            if must_pause:
+                await asyncio.sleep(RESEND_PAUSE_S)
+        self._is_settling = False
 
     def _give_up(self, report: bytes, reason: object) -> None:
         self._log.add(str(reason))

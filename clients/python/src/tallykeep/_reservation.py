@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from functools import partial
 
 from . import _api
 from ._api import Settlement
 from ._checks import Cost, ValidCheck
 from ._fallback import Held
+from ._renewal import Renewal
+from ._reports import log_unsettled
 from ._session import Session
 from .errors import OutageError, TallykeepError
 
@@ -20,13 +24,14 @@ LOCAL = "local"
 class AsyncReservation:
     """Capacity that :meth:`AsyncClient.reserve` has reserved, until its real cost is known.
 
-    As a context manager, it commits at the end of the block, unless the block has settled it. If
-    the block raises or is cancelled, each limit that the reserved ``cost`` names is committed with
-    0, unless :meth:`record` has set its cost.
+    As a context manager, it is renewed while the block runs, for up to a day, provided that the
+    event loop is not blocked. It commits at the end of the block, unless the block has settled it.
+    If the block raises or is cancelled, each limit that the reserved ``cost`` names counts 0,
+    unless :meth:`record` has set its cost. That commit never raises: if it cannot be billed, it is
+    written to the logger ``tallykeep.usage``.
 
-    A commit or release that has started is sent even if its task is cancelled.
-    Failed calls are retried on every node until the client's ``timeout_s`` has elapsed. You can
-    also safely repeat them for five minutes after the reservation was settled or has expired.
+    A commit or release that has started is sent even if its task is cancelled. After an
+    OutageError, it is resent in the background until the client is closed. Repeating it is safe.
 
     A reservation that the fallback allowed is settled in this process, without I/O, and only
     through this object.
@@ -38,10 +43,12 @@ class AsyncReservation:
         """Internal. Use :meth:`AsyncClient.reserve` to create a reservation."""
         self.id = reserved if isinstance(reserved, str) else LOCAL
         self._held = None if isinstance(reserved, str) else reserved
+        self._is_billable = reserved != LOCAL
         self._session = session
         self._checks = checks
         self._recorded: Cost | None = None
         self._is_settled = False
+        self._renewal = Renewal(partial(session.renew, reserved))
 
     def record(self, cost: float | Mapping[str, float]) -> None:
         """Notes the total cost so far, in the format of :meth:`commit`. Limits that a mapping omits
@@ -60,57 +67,85 @@ class AsyncReservation:
 
         Raises:
             RequestError: the reservation was released, or committed with a different cost (409
-                ``reservation_settled``), its id is unknown (404 ``unknown_reservation``), or
-                ``cost`` names a limit that was not reserved (400 ``unknown_limit``).
+                ``reservation_settled``), ``cost`` names a limit that was not reserved (400
+                ``unknown_limit``), or the id is unknown (404 ``unknown_reservation``). An id
+                becomes unknown five minutes after its settlement, so it may be billed already.
+            ValueError: the handle was made from the id ``local``, which cannot be billed.
             TallykeepError: see :meth:`AsyncClient.charge`.
         """
         real = _merge_costs(self._recorded, None if cost is None else _api.validate_cost(cost))
-        await self._settle(_api.settle(self.id, "commit", real), real)
+        await self._commit(real, failed=False)
 
     async def release(self) -> None:
         """Refunds everything that was reserved. Errors as for :meth:`commit`."""
-        await self._settle(_api.settle(self.id, "release"), 0)
+        await self._settle(_api.settle(self.id, "release", checks=self._checks), 0)
 
     async def extend(self, ttl_ms: int) -> None:
         """Sets the reservation to expire ``ttl_ms`` from now: 1 to 86,400,000 (a day). An expired
         reservation cannot be extended. Raises the same errors as :meth:`commit`.
         """
-        request = _api.extend(self.id, ttl_ms)
+        request, sent_s = _api.extend(self.id, ttl_ms), time.monotonic()
         if self.id != LOCAL:
-            await self._session.execute(request)
+            self._renewal.set_expiry(sent_s, await self._session.execute(request))
 
     def __deepcopy__(self, _: object) -> AsyncReservation:
         """Returns this object, because a copy could settle the reservation a second time."""
         return self
 
     async def __aenter__(self) -> AsyncReservation:
-        self._open_block()
+        self._open_block(asyncio.get_running_loop())
         return self
 
     async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        self._session.open_blocks.pop(self, None)
-        if self._is_settled:
-            return
-        if raised is None:
-            # The commit is resent in the background, and an error would discard finished work.
-            with suppress(OutageError):
-                await self.commit()
-            return
-        named = [check.cost for check in self._checks if isinstance(check.cost, dict)]
-        cost = _merge_costs({name: 0 for each in named for name in each} or None, self._recorded)
-        settlement = _api.settle(self.id, "commit", cost)
-        try:
-            await self._settle(settlement, cost)
-        except (RuntimeError, TallykeepError) as error:
-            # An error would mask the block's exception, so the background reports it instead.
-            if self.id != LOCAL and not isinstance(error, OutageError):
-                self._session.reports.settle(settlement)
+        await self._finish(failed=raised is not None)
 
-    def _open_block(self) -> None:
+    def _open_block(self, loop: asyncio.AbstractEventLoop) -> None:
         self._session.open_blocks[self] = os.getpid()
+        self._keep_alive(loop)
+
+    def _close_block(self) -> bool:
+        """Returns true if the reservation has yet to be settled."""
+        self._session.open_blocks.pop(self, None)
+        self._renewal.stop()
+        return not self._is_settled
+
+    def _keep_alive(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Keeps the reservation from expiring. The caller must call :meth:`_finish` later."""
+        if self._session.settings.renew_reservations and self._is_billable and not self._is_settled:
+            self._renewal.start(loop)
+
+    async def _finish(self, *, failed: bool) -> None:
+        """Commits the recorded cost. Raises no error, which would replace the work's outcome."""
+        if not self._close_block():
+            return
+        try:
+            await self._commit(self._recorded, failed=failed)
+        except OutageError:
+            pass  # The commit is resent in the background.
+        except (RuntimeError, TallykeepError, ValueError) as error:
+            self._give_up(error, failed=failed)
+
+    def _give_up(self, error: Exception, *, failed: bool) -> None:
+        commit = _api.settle(self.id, "commit", self._recorded, failed=failed, checks=self._checks)
+        log_unsettled(commit, error)
+
+    async def _commit(self, cost: Cost | None, *, failed: bool) -> None:
+        if not self._is_billable:
+            raise ValueError(
+                "the reservation was allowed during an outage, so only its original object can "
+                "bill it: charge the cost instead"
+            )
+        commit = _api.settle(self.id, "commit", cost, failed=failed, checks=self._checks)
+        if failed and self._held is not None:
+            # The cluster supplies these zeros for its own reservations.
+            named = [check.cost for check in self._checks if isinstance(check.cost, dict)]
+            cost = _merge_costs({name: 0 for each in named for name in each} or None, cost)
+        await self._settle(commit, cost)
 
     async def _settle(self, settlement: Settlement, cost: Cost | None) -> None:
         was_settled, self._is_settled = self._is_settled, True
+        renewal_loop = self._renewal.loop
+        self._renewal.stop()
         try:
             if self.id != LOCAL:
                 await self._session.settle(settlement)
@@ -118,10 +153,12 @@ class AsyncReservation:
                 self._session.fallback.settle(self._held, cost)
         except TallykeepError as error:
             if isinstance(error, OutageError):
-                self._session.reports.settle(settlement)
+                self._session.reports.settle(settlement, error)
             elif error.status == 400:
                 # The cost was rejected, so the end of the block must still free the reservation.
                 self._is_settled = was_settled
+                if renewal_loop is not None and self in self._session.open_blocks:
+                    self._renewal.start(renewal_loop)
             raise
 
 

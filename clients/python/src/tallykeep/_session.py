@@ -67,7 +67,7 @@ class Session:
     def __init__(self, settings: Settings) -> None:
         self.timeout_s = settings.timeout_s
         self.settings = settings
-        self.reports = Reports(self.execute, self.settle)
+        self.reports = Reports(self.execute)
         self.fallback = Fallback(settings, self.reports)
         # The reservations whose `with` block is running, each with the id of its process.
         self.open_blocks: dict[AbstractAsyncContextManager[Any], int] = {}
@@ -105,13 +105,17 @@ class Session:
 
     async def execute(self, request: Request[Result], deadline_s: float | None = None) -> Result:
         """Sends a single request without a fallback, and parses its response."""
-        return request.read(await self._send(request, deadline_s))
+        try:
+            return request.read(await self._send(request, deadline_s))
+        except TallykeepError as error:
+            error._in_doubt |= request.in_doubt
+            raise
 
     async def check(self, check: ValidCheck, key: str | None) -> Decision:
         """Decides a check. It is sent in a batch, unless the caller passed an idempotency key."""
         state = self._loop_state()
         if check.cost is None:
-            return deny()
+            return deny("rate_limited")
         if self._outage is not None and (outage := await self._current_outage(state, check)):
             return self._to_decision(check, outage)
         if key is None:
@@ -156,7 +160,7 @@ class Session:
         """
         state, checks = self._loop_state(), atomic.checks
         if any(check.cost is None for check in checks):
-            return deny(len(checks)), None
+            return deny("rate_limited", len(checks)), None
         if self._outage is not None and (outage := await self._current_outage(state, checks[0])):
             return self.fallback.decide(checks, atomic.ttl_ms, outage, report=True)
         try:
@@ -173,6 +177,12 @@ class Session:
     async def settle(self, settlement: Settlement) -> None:
         """Enqueues a commit or release before its first ``await``, and waits for the result."""
         await self._loop_state().settlements.call(settlement, len(settlement.json))
+
+    async def renew(self, reserved: str | Held) -> int:
+        """Renews a reservation of the cluster or the fallback. Returns the milliseconds left."""
+        if isinstance(reserved, Held):
+            return self.fallback.renew(reserved)
+        return await self.execute(_api.renew(reserved))
 
     async def charge(self, charge: bytes, key: str | None) -> Decision:
         """Counts a charge, in a batch unless it has an idempotency key."""
@@ -219,7 +229,7 @@ class Session:
                 self._outage, self._outage_until_s = copy_error(error), time.monotonic() + OUTAGE_S
                 # The checks that bypass the cluster are never sent.
                 self._outage._in_doubt = False
-            error._in_doubt = request.in_doubt
+            error._in_doubt |= request.in_doubt
             raise
         self._outage = None
         return request.read(response)
@@ -229,13 +239,13 @@ class Session:
             return outcome
         return self._decide_after_error(outcome, [check], None, "charge")[0].results[0]
 
-    def _release_unclaimed(self, _: Atomic, outcome: Reserved | Exception) -> None:
+    def _release_unclaimed(self, atomic: Atomic, outcome: Reserved | Exception) -> None:
         if isinstance(outcome, tuple) and outcome[1] is not None:
-            self.reports.settle(_api.settle(outcome[1], "release"))
+            self.reports.settle(_api.settle(outcome[1], "release", checks=atomic.checks))
 
     def _resend_failed(self, settlement: Settlement, outcome: str | Exception) -> None:
         if isinstance(outcome, Exception):
-            self.reports.settle(settlement)
+            self.reports.settle(settlement, outcome)
 
     def _decide_after_error(
         self, error: Exception, checks: Sequence[ValidCheck], ttl_ms: int | None, on_expiry: str
@@ -248,7 +258,7 @@ class Session:
             report = on_expiry == "release" or not (is_lost or error._in_doubt)
             return self.fallback.decide(checks, ttl_ms, error, report=report)
         if isinstance(error, RequestError) and error.code in _INVALID_COST_CODES:
-            return deny(len(checks)), None
+            return deny("rate_limited", len(checks)), None
         raise copy_error(error)
 
     async def _current_outage(self, state: _LoopState, check: ValidCheck) -> OutageError | None:

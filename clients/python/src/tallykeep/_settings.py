@@ -26,6 +26,7 @@ class Settings:
     limiter_binding: str | None
     log_binding: str | None
     ssl_context: ssl.SSLContext | None
+    renew_reservations: bool
     members: Sequence[str] = ()
     """The learned URLs, with which a new event loop or a forked child starts."""
 

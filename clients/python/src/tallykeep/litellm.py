@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
@@ -16,15 +15,12 @@ from litellm.integrations.custom_logger import CustomLogger
 from ._async_client import AsyncClient
 from ._reservation import AsyncReservation
 from ._tokens import PASS_THROUGH, Call, bad_request, estimate_max_tokens, hides_usage, used_tokens
-from .errors import TallykeepError
 from .results import Limit
 
 __all__ = ["Call", "TokenBudget", "estimate_max_tokens", "identify_payer"]
 
 Details = dict[str, Any]
 """The state that LiteLLM keeps across all attempts of a request, and passes to logging hooks."""
-
-_logger = logging.getLogger("tallykeep")
 
 # How long after the end of a request the proxy may still report its usage.
 _REPORT_S = 3
@@ -71,6 +67,8 @@ class _RequestState:
     # The ids of the tasks that have started an attempt. Concurrent attempts have different tasks.
     tasks: list[int] = field(default_factory=list)
     hides_usage: bool = False
+    # Whether a task of the proxy is serving the request, and will settle what remains at its end.
+    is_watched: bool = False
 
     def current_attempt(self) -> _Attempt | None:
         """Returns the innermost attempt of the current task, if any."""
@@ -117,8 +115,9 @@ class TokenBudget(CustomLogger):
                 failed ones, unless they are metered.
             identifier: returns who pays for a call.
             tokens: returns a call's maximum number of tokens, or ``None`` to not count the call.
-            ttl_ms: maximum duration of a call: 1 to 86,400,000 (a day). After that, or if the
-                program crashes, the reserved tokens stay counted.
+            ttl_ms: how long a reservation lasts: 1 to 86,400,000 (a day). After that, the reserved
+                tokens stay counted. The proxy renews it while the request runs. Elsewhere, it must
+                exceed the longest call, because LiteLLM does not report an abandoned call.
         """
         super().__init__()
         if limits is not None and not {*token_limits} <= {limit.name for limit in limits}:
@@ -144,6 +143,7 @@ class TokenBudget(CustomLogger):
         _latest.set(details)
         request = self._request_state(details)
         if task is not None:
+            request.is_watched = True
             task.add_done_callback(lambda _: self._settle_remaining(request))
         if call_type == "pass_through_endpoint":
             # The caller controls the whole body, including what looks like LiteLLM's arguments.
@@ -262,6 +262,8 @@ class TokenBudget(CustomLogger):
             message = f"the limits deny a call that can cost {cost}: {advice}"
             raise litellm.BudgetExceededError(tokens, decision.remaining, message)
         request.attempts.append(_Attempt(reservation, tokens, _task_id()))
+        if request.is_watched:
+            reservation._keep_alive(asyncio.get_running_loop())
 
     async def _settle_failure(self, details: Details, error: object) -> None:
         request = self._request_state(details)
@@ -283,13 +285,12 @@ class TokenBudget(CustomLogger):
         request.attempts.remove(attempt)
         if used and request.hides_usage:
             used = max(used, attempt.tokens)
-        cost = None if used is None else dict.fromkeys(self._token_limits, used)
         try:
-            await attempt.reservation.commit(cost)
-        except TallykeepError as error:
-            _logger.warning(
-                "a reservation of %d tokens is not settled yet: %s", attempt.tokens, error
-            )
+            if used is not None:
+                attempt.reservation.record(dict.fromkeys(self._token_limits, used))
+        finally:
+            # The renewals must end even if the provider has reported an invalid number.
+            await attempt.reservation._finish(failed=False)
 
     def _settle_remaining(self, request: _RequestState) -> None:
         """Settles the attempts that no hook has settled by the end of the proxy's request."""
@@ -299,6 +300,7 @@ class TokenBudget(CustomLogger):
             while request.attempts:
                 await self._settle(request, request.attempts[0], None)
 
+        request.is_watched = False
         if request.attempts:
             task = asyncio.create_task(close())
             self._closing.add(task)

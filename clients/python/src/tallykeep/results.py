@@ -10,7 +10,8 @@ Algorithm = Literal["fixed-window", "sliding-window", "token-bucket", "concurren
 Period = Literal["day", "week", "month", "year"]
 OnExpiry = Literal["release", "charge"]
 Fallback = Literal["local", "allow", "deny"]
-Term = Literal["plan", "pendingPlan", "billingPeriod"]
+Reason = Literal["blocked", "insufficient_credits", "rate_limited", "open_reservations", "outage"]
+Term = Literal["plan", "pendingPlan", "billingPeriod", "block"]
 
 
 @dataclass(frozen=True)
@@ -79,6 +80,11 @@ class LimitDecision(_RetryTime):
     soft: bool = False
     """Whether the limit is soft. It then allows every request."""
     would_deny: bool = False
+    reason: Reason | None = None
+    held: int | None = None
+    """What open reservations hold of a metered limit, including the one that this call made."""
+    skipped: bool = False
+    """Whether the limit took no part in the decision. Such limits are listed last, as allowed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +99,9 @@ class Decision(_RetryTime):
     retry_after_ms: int | None = None
     """How long to wait before the next attempt. None if allowed, or if waiting cannot help."""
     limits: tuple[LimitDecision, ...] = ()
-    """The decision for each limit, if the check has several or a soft one. The other fields ignore
-    soft limits. They describe the limit with the longest wait or, if the request is allowed, with
-    the fewest remaining requests.
+    """The decision for each limit, if the check has several, a soft one or a metered one. The other
+    fields ignore soft and skipped limits. They describe the limit with the longest wait or, if the
+    request is allowed, with the fewest remaining requests.
     """
     would_deny: bool = False
     """Whether the request was allowed only because an unmetered limit is soft."""
@@ -110,6 +116,11 @@ class Decision(_RetryTime):
     """The free prepaid credits of a metered limit with a period; the fewest of several limits."""
     limit: int | None = None
     """The size of the limit that the other fields describe, or None if no limit was applied."""
+    reason: Reason | None = None
+    """Why the request was denied, or None if it was allowed. The cluster names the first that
+    applies of ``"blocked"``, ``"insufficient_credits"``, ``"rate_limited"`` and
+    ``"open_reservations"``. A denial by the client's ``fallback`` has ``"outage"``.
+    """
 
 
 @dataclass(frozen=True)

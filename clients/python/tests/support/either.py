@@ -27,6 +27,7 @@ class BlockingReservation:
         return lambda *args: self._client._wait(call(*args))
 
     def __enter__(self) -> BlockingReservation:
+        self._client._wait(self._reservation.__aenter__())
         return self
 
     def __exit__(self, *exception_info: Any) -> None:

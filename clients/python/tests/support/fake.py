@@ -159,10 +159,12 @@ def allow(reply: Reply, request: ReceivedRequest) -> None:
 
 
 def grant(reply: Reply, request: ReceivedRequest) -> None:
-    """Responds to a batch request with a successful result for every item.
+    """Responds to an extension, or to every item of a batch request, with a successful result.
 
     A reservation gets the item's identifier as its id, or "r-1" if the item has no identifier.
     """
+    if request.path.endswith("/extend"):
+        return reply.json(200, {"expiresInMs": json.loads(request.body).get("ttlMs", 200)})
     ((kind, items),) = json.loads(request.body).items()
     results = [{"status": 200, **ALLOWED, "state": "open"} for _ in items]
     if kind == "reservations":
