@@ -12,7 +12,7 @@ import { DEFAULT_TTL_MS } from "./limits/fallback.js";
 import { type DecisionBody, getRouteLimiter, type Limiter, type Resolve } from "./limits/limiter.js";
 import { Reservation, type ReservationResult, TTL_MS_MAX } from "./limits/reservation.js";
 import type { Account, Grant, Grants, NewGrant, RefundResult, Terms, TermsChange } from "./limits/usage.js";
-import type { UsagePage, UsageQuery } from "./limits/usage.js";
+import type { GrantQuery, UsagePage, UsageQuery } from "./limits/usage.js";
 import { waitForTurn, type WaitOptions } from "./limits/waiting.js";
 import { type ClientOptions, parseOptions, validateToken } from "./options.js";
 import { Batcher } from "./transport/batcher.js";
@@ -60,7 +60,10 @@ export interface ContextOption {
 export interface DecisionOptions extends WaitOptions, KeyOption, ContextOption {}
 
 export interface ReserveOptions extends DecisionOptions {
-  /** Lifetime of the reservation: 1 to 86,400,000 (a day), 60,000 by default. It may expire up to an eighth later. */
+  /**
+   * How long the reservation holds its cost, unless `run` renews it: 1 to 86,400,000 (a day), 60,000 by default. It may
+   * expire up to an eighth later.
+   */
   ttlMs?: number | undefined;
   /** What happens on expiry: `release`, the default, refunds the requests, and `charge` leaves them counted. */
   onExpiry?: "release" | "charge" | undefined;
@@ -148,7 +151,7 @@ export class Client {
     return await this.#reserve({ checks }, checks, options);
   }
 
-  /** Returns a handle for a reservation, which another process may have made. It does not know the reserved cost. */
+  /** Returns a handle for a reservation, which another process may have made. It settles like the original. */
   reservation(id: string, { ctx }: ContextOption = {}): Reservation {
     validateName("id", id);
     return new Reservation(this.#limiter, id, [], ctx);
@@ -190,9 +193,7 @@ export class Client {
 
   /** Returns one page of metered usage. The token needs the scope `read` or `billing`. */
   async queryUsage(query: UsageQuery = {}): Promise<UsagePage> {
-    // An identifier that is undefined by mistake must not select all customers.
-    const account = "identifier" in query ? parseAccount(query as Subject) : {};
-    return expectField("usage query", await this.#get("/usage", { ...query, ...account }), "periods");
+    return expectField("usage query", await this.#get("/usage", parseQuery(query)), "periods");
   }
 
   /** Grants credits. Repeating a grant changes nothing. The token needs the scope `billing`. */
@@ -206,9 +207,9 @@ export class Client {
     return expectField("revocation", await this.#limiter.route.post("/grants/revoke", body), "id");
   }
 
-  /** Returns the credits that an identifier has left. The token needs the scope `read` or `billing`. */
-  async listGrants(account: Account): Promise<Grants> {
-    return expectField("grant query", await this.#get("/grants", parseAccount(account)), "grants");
+  /** Returns one page of the credits of one or all customers. The token needs the scope `read` or `billing`. */
+  async listGrants(query: GrantQuery = {}): Promise<Grants> {
+    return expectField("grant query", await this.#get("/grants", parseQuery(query)), "grants");
   }
 
   /** Returns the terms of an identifier. The token needs the scope `read` or `billing`. */
@@ -216,7 +217,10 @@ export class Client {
     return expectField("query of terms", await this.#get("/terms", parseAccount(account)), "limits");
   }
 
-  /** Changes terms atomically, and returns all of them. The token needs the scope `billing`. */
+  /**
+   * Changes terms atomically, and returns all of them. The token needs the scope `billing`, or `admin` for overrides and
+   * blocks under a policy without a metered limit.
+   */
   async changeTerms(change: Account & TermsChange & KeyOption): Promise<Terms> {
     const body = { ...change, ...parseAccount(change), idempotencyKey: undefined };
     const reply = await this.#limiter.route.post("/terms", body, change.idempotencyKey);
@@ -301,8 +305,9 @@ export class Client {
     const limiter = this.#limiter;
     const attempt = () =>
       new Promise<ReservationResult>((resolve, reject) => {
+        const lifetime = { sentMs: performance.now(), leftMs: ttlMs };
         const addReservation: Resolve = (result: RateLimitResult & { reservation?: Reservation }, held) => {
-          if (result.allowed) result.reservation = new Reservation(limiter, held!, checks, ctx);
+          if (result.allowed) result.reservation = new Reservation(limiter, held!, checks, ctx, lifetime);
           resolve(result as ReservationResult);
         };
         limiter.decide(body, options, addReservation, reject);
@@ -343,4 +348,9 @@ function parseAccount({ identifier, type }: Subject): Subject {
   if ((identifier ?? "") === "") throw new TypeError("identifier must not be empty");
   if (type !== undefined) validateName("type", type);
   return { type, identifier: normalizeIdentifier(identifier) };
+}
+
+/** @throws {TypeError} for an identifier that is present but undefined, which must not select all customers. */
+function parseQuery(query: UsageQuery): object {
+  return "identifier" in query ? { ...query, ...parseAccount(query as Subject) } : query;
 }

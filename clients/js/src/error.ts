@@ -1,5 +1,18 @@
 /** The client's error type, and the conversion of error responses to it. */
 
+/** The codes of a 5xx which guarantee that nothing was changed. */
+const UNAPPLIED_CODES = [
+  "idempotency_keys_full",
+  "insufficient_storage",
+  "no_leader",
+  "not_recorded",
+  "not_yet_supported",
+  "object_full",
+  "objects_full",
+  "overloaded",
+  "reservations_full",
+];
+
 /** The constructor options of {@link TallykeepError}. */
 type ErrorDetails = Partial<Pick<TallykeepError, "status" | "code">> & { retryable: boolean; cause?: unknown };
 
@@ -13,8 +26,9 @@ export class TallykeepError extends Error {
   readonly status: number | undefined;
   /**
    * The stable error code from the last response's problem details (RFC 9457), such as `no_leader` or `overloaded`. The
-   * client itself sets `too_many_calls` if its queue was full and the call was not sent, and `not_tallykeep` if the
-   * endpoint does not speak HTTP or its certificate is not trusted.
+   * client itself sets `too_many_calls` if its queue was full and the call was not sent, `not_tallykeep` if the
+   * endpoint does not speak HTTP or its certificate is not trusted, and `local_reservation` for a commit by the id
+   * `local`.
    */
   readonly code: string | undefined;
   /**
@@ -48,6 +62,11 @@ export function timeoutError(other?: Error): TallykeepError {
  */
 export function isTemporary(status: number, code: string | undefined): boolean {
   return status >= 500 || status === 429 || status === 408 || code === "slow_body" || code === "broken_body";
+}
+
+/** Returns true if a request may have been applied despite this error response, which may be that of a proxy. */
+export function mayHaveBeenApplied(status: number, code: string | undefined): boolean {
+  return status >= 500 && !UNAPPLIED_CODES.includes(code ?? "");
 }
 
 /**

@@ -5,7 +5,8 @@ export type { ContextOption, DecisionOptions, KeyOption, RateLimitCheck, Reserve
 export type { Subject, TimeOption } from "./client.js";
 export type { ClientOptions } from "./options.js";
 export { TallykeepError } from "./error.js";
-export type { Cost, GuideResult, LimitResult, Limits, RateLimitConfig, RateLimitResult } from "./limits/check.js";
+export type { Cost, Limits, RateLimitConfig } from "./limits/check.js";
+export type { DenialReason, GuideResult, LimitResult, RateLimitResult } from "./limits/check.js";
 export type { Reservation, ReservationResult } from "./limits/reservation.js";
 export type { WaitOptions } from "./limits/waiting.js";
 export type * from "./limits/usage.js";

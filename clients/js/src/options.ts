@@ -27,6 +27,8 @@ export interface ClientOptions {
    * of its `type`. If omitted, such checks are denied.
    */
   fallbackLimit?: Limits | undefined;
+  /** Whether `Reservation.run` renews its reservation while the work runs: true by default. */
+  renewReservations?: boolean | undefined;
   /** The binding for limits and credits: `RATE_LIMITER` by default. */
   limiterBinding?: string | undefined;
   /** The binding of the audit log: `AUDIT_LOGGER` by default. The usage log is `tallykeep.usage`. */
@@ -47,7 +49,8 @@ export interface ClientOptions {
 export type Settings = Readonly<ReturnType<typeof parseOptions>>;
 
 const CONNECTION_KEYS = ["url", "endpoints", "token", "timeoutMs", "fetch"];
-const KEYS = [...CONNECTION_KEYS, "fallback", "fallbackLimit", "limiterBinding", "logBinding", "scriptName"];
+const LIMIT_KEYS = ["fallback", "fallbackLimit", "renewReservations"];
+const KEYS = [...CONNECTION_KEYS, ...LIMIT_KEYS, "limiterBinding", "logBinding", "scriptName"];
 export const DEFAULT_TIMEOUT_MS = 5_000;
 const TIMEOUT_MS_MAX = 600_000;
 
@@ -59,12 +62,18 @@ export function parseOptions(options: ClientOptions) {
   rejectUnknownOptions(options, KEYS);
   const connection = selectConnection(options);
   const { token = connection.token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;
-  const { limiterBinding = "RATE_LIMITER", logBinding = "AUDIT_LOGGER", scriptName } = options;
+  const {
+    limiterBinding = "RATE_LIMITER",
+    logBinding = "AUDIT_LOGGER",
+    scriptName,
+    renewReservations = true,
+  } = options;
   validateName("limiterBinding", limiterBinding);
   validateName("logBinding", logBinding);
   if (scriptName !== undefined) validateName("scriptName", scriptName);
   validateInteger("timeoutMs", timeoutMs, 1, TIMEOUT_MS_MAX);
   validateChoice("fallback", fallback, ["local", "allow", "deny"]);
+  if (typeof renewReservations !== "boolean") throw new TypeError("renewReservations must be a boolean");
   if (token !== undefined) validateToken(token);
   if (options.fetch !== undefined && typeof options.fetch !== "function") {
     throw new TypeError("fetch must be a function");
@@ -76,6 +85,7 @@ export function parseOptions(options: ClientOptions) {
     timeoutMs,
     fallback,
     fallbackLimit: fallbackLimit === undefined ? undefined : validateConfig(fallbackLimit),
+    renewReservations,
     limiterBinding,
     logBinding,
     scriptName,

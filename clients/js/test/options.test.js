@@ -42,6 +42,7 @@ test("an invalid option throws a TypeError that names the option", () => {
       "tallykeep://secret@",
       "tallykeep+https://tk_secret",
     ].map((url) => [{ url }, /^url must have the form (?!.*secret)/]),
+    [{ ...VALID, renewReservations: "no" }, /renewReservations must be a boolean/],
     [{ endpoints: [] }, /endpoints must be a list of at least one URL/],
     [{ endpoints: "http://a" }, /endpoints must be a list/],
     [{ endpoints: ["a:1"] }, /endpoint a:1 must be a URL like/],

@@ -24,6 +24,7 @@ test("a check with several limits returns a result for each limit", async (t) =>
   const limits = [LIMIT, { ...LIMIT, algorithm: "token-bucket", burst: 20, name: "tokens" }];
   assert.deepEqual(await client.check({ identifier: "a", type: "login", limits, cost: { tokens: 18 } }), {
     ...denied,
+    reason: "rate_limited",
     limits: results,
     counted: true,
   });
@@ -320,6 +321,17 @@ test("rateLimitHeaders returns the X-RateLimit and Retry-After headers", () => {
     { name: "tokens", limit: 20, ...denied },
   ];
   assert.equal(rateLimitHeaders({ ...denied, limits })["X-RateLimit-Limit"], "20");
+});
+
+test("rateLimitHeaders reveals neither skipped limits nor the name of a policy's only limit", () => {
+  const build = (limits) =>
+    rateLimitHeaders({ ...ALLOWED, limits }, undefined, { standardHeaders: "draft-12", type: "api" });
+  const tokens = { name: "tokens", limit: 100, held: 3, ...ALLOWED };
+  const calls = { name: "calls", limit: 200, ...ALLOWED };
+  const skipped = { ...tokens, name: "images", skipped: true };
+  for (const limits of [[tokens], [tokens, skipped], [skipped]]) assert.deepEqual(build(limits), build(undefined));
+  assert.deepEqual(build([calls, tokens, skipped]), build([calls, tokens]));
+  assert.deepEqual(build([{ ...tokens, soft: true }, skipped]), {});
 });
 
 test("the IETF draft headers report each limit's name, remaining quota and reset time", async (t) => {

@@ -14,7 +14,7 @@ const cluster = await installCluster(test);
 
 const LIMIT = { requests: 2, windowMs: 60_000 };
 const ID = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
-const HELD = { reservation: ID, state: "open", expiresTime: 1634567890000 };
+const HELD = { reservation: ID, state: "open", expiresTime: 1634567890000, expiresInMs: 7_000 };
 
 test("checkAll counts either all of its checks or none", async (t) => {
   const client = new Client({ url: cluster.url });
@@ -226,14 +226,32 @@ test("the client can grant, spend, list and revoke prepaid credits", async () =>
   assert.deepEqual([amount, removed, balance], [90, 10, 25]);
   assert.equal((await client.revokeGrant({ ...customer, id: "payment" })).state, "revoked");
   const { metered } = await client.refund({ ...customer, amount: { tokens: 4 }, time: Date.now() });
-  assert.deepEqual(metered, { tokens: { allowance: 0, credits: 4, overage: 0 } });
-  assert.deepEqual(await client.listGrants(customer), { grants: [], returned: { tokens: 4 } });
+  assert.deepEqual(metered, {
+    tokens: { allowance: 0, credits: 4, overage: 0, expired: 0, revoked: 4, unrefunded: 0 },
+  });
+  assert.deepEqual(await client.listGrants(customer), { grants: [] });
   assert.deepEqual(await readTotals(client, customer.identifier, customer.type), { tokens: 61 });
   const anchorTime = (Math.floor(Date.now() / 1000) + 3_600) * 1000;
   assert.equal(
     (await client.check({ ...customer, limits: { requests: 1, period: "year", anchorTime } })).resetTime,
     anchorTime,
   );
+});
+
+test("listGrants without an identifier pages through the credits of all customers", async () => {
+  await cluster.run("policy", "put", "listed", "tokens=0/year,metered");
+  const client = new Client({ url: await cluster.createToken(["billing"], "--connection-string"), timeoutMs: 60_000 });
+  for (const identifier of ["a", "b"]) {
+    await client.grant({ identifier, type: "listed", id: "payment", limit: "tokens", amount: 5 });
+  }
+  const pages = [];
+  let cursor;
+  do {
+    const page = await client.listGrants({ type: "listed", limit: 1, cursor });
+    if (page.grants.length > 0) pages.push(page.grants.map(({ identifier }) => identifier));
+    cursor = page.cursor;
+  } while (cursor !== undefined);
+  assert.deepEqual(pages.sort(), [["a"], ["b"]]);
 });
 
 test("a billing token can change a customer's plan and read the usage log", async () => {

@@ -7,6 +7,7 @@ import { promisify } from "node:util";
 
 import { Client } from "tallykeep-client";
 
+import { Outbox } from "../dist/transport/outbox.js";
 import { stopClock } from "./support/clock.js";
 import { captureErrors } from "./support/console.js";
 import { ALLOWED, startFakeNode, json, problem } from "./support/fake.js";
@@ -15,6 +16,18 @@ const CHECK = { identifier: "a", type: "model" };
 const FAILURE = new RangeError("mine");
 const times = (length, call) => Array.from({ length }, (_, index) => call(index));
 const commitOf = (cost) => ({ reservation: "a", action: "commit", ...(cost !== undefined && { cost }) });
+const failedCommitOf = (cost) => ({ ...commitOf(cost), failed: true });
+
+/** Mutes the console. Returns a function that lists the commits that the client has given up. */
+function captureReports(t) {
+  const lines = captureErrors(t);
+  t.mock.method(console, "log", () => {});
+  return () =>
+    lines().flatMap((line) => {
+      const match = /gave up a commit(, which may be billed already)?: (.*)/.exec(line);
+      return match ? { ...JSON.parse(match[2]), mayBeBilled: match[1] !== undefined } : [];
+    });
+}
 
 /**
  * Starts a fake node, and creates a client for it. The node accepts every item of every batch, and uses the request's
@@ -30,7 +43,7 @@ async function setUp(t, intercept = () => {}) {
     const accept = (item) => ({ status: 200, ...ALLOWED, reservation: item.identifier ?? "a", state: "any", id: "id" });
     if (!response.headersSent) json(response, 200, { results: items.map(accept) });
   });
-  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000, renewReservations: false });
   const listSettlements = () => batches.filter(({ kind }) => kind === "settlements").flatMap(({ items }) => items);
   return { node, client, batches, listSettlements };
 }
@@ -85,14 +98,13 @@ test("a flood of checks neither drops nor delays the commit of a reservation", a
 test("reservation.run commits the recorded cost whether its callback returns or throws", async (t) => {
   const { client, listSettlements } = await setUp(t);
   const named = { tokens: 500, images: 2 };
-  for (const [reserved, records, finished, failed] of [
-    [undefined, [], undefined, undefined],
-    [5, [], undefined, undefined],
-    [5, [1, 2.5], 3, 3],
-    [5, [{ tokens: 1 }], { tokens: 1 }, { tokens: 1 }],
-    [named, [], undefined, { tokens: 0, images: 0 }],
-    [named, [{ tokens: 10 }, { tokens: 40 }], { tokens: 40 }, { tokens: 40, images: 0 }],
-    [named, [{ tokens: 10 }, { images: 1 }], { tokens: 10, images: 1 }, { tokens: 10, images: 1 }],
+  for (const [reserved, records, committed] of [
+    [undefined, [], undefined],
+    [5, [1, 2.5], 3],
+    [5, [{ tokens: 1 }], { tokens: 1 }],
+    [named, [], undefined],
+    [named, [{ tokens: 10 }, { tokens: 40 }], { tokens: 40 }],
+    [named, [{ tokens: 10 }, { images: 1 }], { tokens: 10, images: 1 }],
   ]) {
     const run = async (end) =>
       (await client.reserve({ ...CHECK, cost: reserved })).reservation.run(async (reservation) => {
@@ -104,12 +116,8 @@ test("reservation.run commits the recorded cost whether its callback returns or 
       run(() => Promise.reject(FAILURE)),
       FAILURE,
     );
-    assert.deepEqual(listSettlements().slice(-2), [commitOf(finished), commitOf(failed)]);
+    assert.deepEqual(listSettlements().slice(-2), [commitOf(committed), failedCommitOf(committed)]);
   }
-  const checks = [{ ...CHECK, cost: { tokens: 5 } }, CHECK, { ...CHECK, cost: { images: 1 } }];
-  const { reservation } = await client.reserveAll({ checks });
-  await assert.rejects(reservation.run(() => Promise.reject(FAILURE)));
-  assert.deepEqual(listSettlements().at(-1), commitOf({ tokens: 0, images: 0 }));
 });
 
 test("reservation.run rethrows the callback's error even if the commit also fails", async (t) => {
@@ -127,8 +135,69 @@ test("reservation.run rethrows the callback's error even if the commit also fail
     FAILURE,
   );
   const released = { reservation: "a", action: "release" };
-  assert.deepEqual(listSettlements(), [released, commitOf({ typo: 1 }), commitOf({ tokens: 0 })]);
-  assert.match(lines().join(), /a reservation was not settled: the commit failed: 400/);
+  assert.deepEqual(listSettlements(), [released, commitOf({ typo: 1 }), failedCommitOf()]);
+  assert.match(lines().join(), /gave up a commit: .*the commit failed: 400/);
+});
+
+test("reservation.run keeps its result, and reports every rejected commit with its customer and costs", async (t) => {
+  const listReports = captureReports(t);
+  let rejection;
+  const { client } = await setUp(t, (kind, response) => kind === "settlements" && problem(response, ...rejection));
+  const check = { ...CHECK, cost: { tokens: 9 } };
+  for (const [status, code, mayBeBilled] of [
+    [400, "unknown_limit", false],
+    [404, "unknown_reservation", true],
+  ]) {
+    rejection = [status, code];
+    const { reservation } = await client.reserve(check);
+    reservation.record(7);
+    assert.equal(await reservation.run(() => "served"), "served");
+    const reason = `the commit failed: ${status} detail of ${code}`;
+    assert.deepEqual(listReports().at(-1), { ...commitOf(7), reserved: [check], reason, mayBeBilled });
+  }
+  assert.equal(listReports().length, 2);
+});
+
+test("a handle from the id local throws on commit, and reports the commit at the end of its scope", async (t) => {
+  const listReports = captureReports(t);
+  const { client, batches } = await setUp(t);
+  const reservation = client.reservation("local");
+  await assert.rejects(reservation.commit(7), { code: "local_reservation", retryable: false });
+  reservation.record(8);
+  assert.equal(await reservation.run(() => "served"), "served");
+  await reservation.extend(1_000);
+  await reservation.release();
+  assert.deepEqual(
+    listReports().map(({ cost, mayBeBilled }) => [cost, mayBeBilled]),
+    [[8, false]],
+  );
+  assert.deepEqual(batches, []);
+});
+
+test("a commit that does not fit into the resend queue is reported, with whether it may be billed", async (t) => {
+  const listReports = captureReports(t);
+  // Filling the queue with real commits would take seconds.
+  t.mock.getter(Outbox.prototype, "size", () => 100_001);
+  for (const code of ["no_leader", "unknown_outcome"]) {
+    const { client } = await setUp(t, (_, response) => problem(response, 503, code, { "Retry-After": "600" }));
+    await client.reservation("a").run(() => {});
+  }
+  assert.deepEqual(
+    listReports().map(({ mayBeBilled }) => mayBeBilled),
+    [false, true],
+  );
+});
+
+test("an unanswered commit is still resent after an hour", async (t) => {
+  const listReports = captureReports(t);
+  const advance = stopClock(t);
+  const { client, batches } = await setUp(t, (_, response) => {
+    if (batches.length < 3) problem(response, 503, "unknown_outcome", { "Retry-After": "600" });
+  });
+  await client.reservation("a").run(() => {});
+  advance(3_600_000);
+  await client.flush();
+  assert.deepEqual([batches.length, listReports()], [3, []]);
 });
 
 test("a reservation's commit is still sent after the caller aborts its signal", async (t) => {
@@ -174,7 +243,7 @@ test("close commits the cost recorded so far by a running reservation.run callba
     await client.close();
     assert.equal(listSettlements().length, 1);
   });
-  assert.deepEqual(listSettlements(), [commitOf({ tokens: 2, images: 0 })]);
+  assert.deepEqual(listSettlements(), [failedCommitOf({ tokens: 2 })]);
 });
 
 test("reservation.run returns its result during an outage, and the commit is resent later", async (t) => {

@@ -9,6 +9,7 @@ import test from "node:test";
 
 import { Client, networkOf } from "tallykeep-client";
 
+import { mayHaveBeenApplied } from "../dist/error.js";
 import { retryAfterMs } from "../dist/transport/retry-after.js";
 import { captureErrors } from "./support/console.js";
 import { ALLOWED, startCheckNode, deadEndpoint, startFakeNode, json } from "./support/fake.js";
@@ -49,6 +50,7 @@ test("every section of vectors.json has a test", () => {
     "shortened_entries",
     "networks",
     "retry_after",
+    "may_have_been_applied",
     "costs",
     "fallback",
   ];
@@ -93,6 +95,12 @@ test("networkOf maps IPv6 addresses to their /64 network, and IPv4 addresses to 
 test("retryAfterMs converts both seconds and dates in Retry-After to a delay in milliseconds", () => {
   const { now_ms, cases } = vectors.retry_after;
   for (const { header, wait_ms } of cases) assert.equal(retryAfterMs(header, now_ms) ?? null, wait_ms, header);
+});
+
+test("a request may have been applied after any 5xx whose code does not rule that out", () => {
+  for (const { status, code, may_have_been_applied } of vectors.may_have_been_applied.cases) {
+    assert.equal(mayHaveBeenApplied(status, code ?? undefined), may_have_been_applied, `${status} ${code}`);
+  }
 });
 
 test("fractional costs are rounded up and invalid costs are denied, with or without an outage", async (t) => {
@@ -143,6 +151,7 @@ for (const { name, limits, steps } of vectors.fallback.cases) {
       });
       Date.now.mock.restore();
       const { allowed, remaining, resetTime, retryAfter = null, counted } = result;
+      assert.equal(result.reason, allowed ? undefined : "outage");
       const state = "remaining" in step ? { remaining, reset_ms: resetTime - startMs, retry_after_s: retryAfter } : {};
       assert.deepEqual(
         { ...step, allowed, ...state, counted },

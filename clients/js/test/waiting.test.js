@@ -13,7 +13,7 @@ import { start, stop } from "./support/processes.js";
 import { waitFor } from "./support/wait.js";
 
 const CHECK = { identifier: "a", type: "api" };
-const DENIED = { ...ALLOWED, allowed: false, remaining: 0 };
+const DENIED = { ...ALLOWED, allowed: false, reason: "rate_limited", remaining: 0 };
 const denyFor = (retryAfterMs) => ({ ...DENIED, retryAfter: Math.ceil(retryAfterMs / 1000), retryAfterMs });
 
 test("with waitMs, a denied check is retried after its retry delay with a new idempotency key", async (t) => {

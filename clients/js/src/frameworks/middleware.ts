@@ -120,7 +120,13 @@ export function collectHeaders(request: object): Record<string, string> {
 function predictRepeat(result: RateLimitResult, cost: Cost | undefined): RateLimitResult {
   if (!result.counted || typeof cost !== "number" || cost <= result.remaining) return result;
   const retryAfterMs = Math.max(1, result.resetTime - Date.now());
-  return { ...result, allowed: false, retryAfterMs, retryAfter: Math.ceil(retryAfterMs / 1000) };
+  return {
+    ...result,
+    allowed: false,
+    reason: "rate_limited",
+    retryAfterMs,
+    retryAfter: Math.ceil(retryAfterMs / 1000),
+  };
 }
 
 /** Returns the denial with the longer wait or, if both are allowed, the decision with fewer remaining requests. */

@@ -58,8 +58,21 @@ export interface GuideResult {
   counted?: boolean;
 }
 
+/**
+ * Why a request was denied. The cluster names the first of these that applies:
+ * - `blocked`: the identifier is blocked.
+ * - `insufficient_credits`: a metered limit's allowance and credits do not cover the cost, even without holds.
+ * - `rate_limited`: an unmetered limit is exhausted, or the cost can never be allowed.
+ * - `open_reservations`: other reservations hold the rest of a metered limit, or all slots of a `concurrency` limit.
+ *
+ * Every denial by the client's fallback has the reason `outage`.
+ */
+export type DenialReason = "blocked" | "insufficient_credits" | "rate_limited" | "open_reservations" | "outage";
+
 /** The result of a check, a reservation or a charge. */
 export interface RateLimitResult extends GuideResult {
+  /** Why the request is denied. Absent if it is allowed. */
+  reason?: DenialReason;
   /** `retryAfterMs` in whole seconds, rounded up. */
   retryAfter?: number;
   /** How long to wait before the next attempt. Absent if the request is allowed, or if waiting cannot help. */
@@ -69,8 +82,9 @@ export interface RateLimitResult extends GuideResult {
   /** The unused prepaid credits of a metered calendar limit, or the smallest balance of several. */
   balance?: number;
   /**
-   * The result of each limit, if the check has several or a soft one. The top-level fields ignore soft limits. They
-   * describe the limit with the longest wait or, if the request is allowed, the limit with the fewest remaining requests.
+   * The result of each limit, if the check has several, a soft one or a metered one. The top-level fields ignore soft
+   * and skipped limits. They describe the limit with the longest wait or, if the request is allowed, the limit with the
+   * fewest remaining requests.
    */
   limits?: LimitResult[];
   /**
@@ -98,6 +112,10 @@ export interface LimitResult extends Omit<CheckResult, "limits"> {
   limit: number;
   /** The unused prepaid credits, if this is a metered calendar limit. */
   balance?: number;
+  /** What open reservations hold, including that of this result, if this is a metered limit. */
+  held?: number;
+  /** `true` if the limit took no part in the decision. Such limits are listed last. Otherwise absent. */
+  skipped?: true;
   /** `true` if the limit is soft, and so allows every request. Otherwise absent. */
   soft?: true;
   /** `true` if the limit is soft and unmetered, and would otherwise deny the request. */
@@ -275,6 +293,8 @@ export function parseResult(operation: "check" | "charge", reply: Reply): RateLi
     throw replyError(operation, reply);
   }
   const result: RateLimitResult = { allowed, remaining, resetTime, counted: true };
+  // The guide's form of a response has no reason.
+  if (!allowed) result.reason = body.reason ?? "rate_limited";
   if (!allowed && body.retryAfter !== undefined) {
     result.retryAfter = body.retryAfter;
     // The guide's form of a response has only seconds.
@@ -289,6 +309,6 @@ export function parseResult(operation: "check" | "charge", reply: Reply): RateLi
 }
 
 /** Returns the result of a check that is denied without consulting a counter, and for which waiting cannot help. */
-export function uncountedDenial(): RateLimitResult {
-  return { allowed: false, remaining: 0, resetTime: Date.now(), counted: false };
+export function uncountedDenial(reason: DenialReason = "rate_limited"): RateLimitResult {
+  return { allowed: false, reason, remaining: 0, resetTime: Date.now(), counted: false };
 }

@@ -5,7 +5,7 @@ import { costForLimit, hasUnknownName, listAmounts, mapCost, selectConsulted, un
 import type { WaitUntil } from "../env.js";
 import { type Reply, TallykeepError } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
-import { capacityOf, LocalCounts, type Settle } from "./local-counts.js";
+import { capacityOf, LocalCounts, type LocalHold } from "./local-counts.js";
 import type { Settings } from "../options.js";
 import { UsageReports } from "./reports.js";
 import type { BindingRoute } from "../transport/cluster.js";
@@ -37,8 +37,8 @@ interface DecideOptions {
 
 interface Decision {
   readonly result: RateLimitResult;
-  /** Corrects the local counters to the real cost, and reports it. Set only if the checks were counted locally. */
-  readonly settle?: Settle;
+  /** Set only if the checks were counted locally. Settling it also reports the real cost. */
+  readonly hold?: LocalHold;
 }
 
 export class Fallback {
@@ -89,15 +89,15 @@ export class Fallback {
     const known = checks.map((check) => this.#findLimits(check, nowMs));
     const isInvalid = checks.some((check, index) => isCostInvalid(check, known[index], defined[index]));
     const isHopeless = checks.some((check, index) => this.#isHopeless(check, known[index], defined[index]));
-    if (isHopeless && (isInvalid || mode !== "allow")) return { result: uncountedDenial() };
+    if (isHopeless && (isInvalid || mode !== "allow")) return { result: uncountedDenial("outage") };
     if (mode === "deny" || isInvalid || (mode === "local" && known.includes(undefined))) {
-      return { result: capWait({ ...uncountedDenial(), resetTime: Infinity }, nowMs) };
+      return { result: toOutageDenial({ ...uncountedDenial(), resetTime: Infinity }, nowMs) };
     }
     const limited = checks.map((check, index) => {
       const consulted = mode === "allow" ? [] : selectConsulted(known[index]!, check.cost);
       return { check, limits: consulted.filter(({ soft }) => !soft) };
     });
-    const { results: byLimit, settle: correctCounts } = this.counts.take(limited, nowMs, ttlMs ?? DEFAULT_TTL_MS);
+    const { results: byLimit, hold } = this.counts.take(limited, nowMs, ttlMs ?? DEFAULT_TTL_MS);
     // `allow` returns the result in the guide's section "Error Handling".
     const remaining = mode === "allow" ? 0 : Number.MAX_SAFE_INTEGER;
     const unenforced: CheckResult = { allowed: true, remaining, resetTime: nowMs + 60_000 };
@@ -112,14 +112,14 @@ export class Fallback {
       }
     };
     const result = { ...summary, ...details, counted: false };
-    if (!result.allowed) return { result: capWait(result, nowMs) };
+    if (!result.allowed) return { result: toOutageDenial(result, nowMs) };
     if (ttlMs === undefined) report();
-    const settle: Settle = (cost, atMs) => {
+    const settle: LocalHold["settle"] = (cost, atMs) => {
       validateCommit(cost, checks, defined);
-      correctCounts(cost, atMs);
+      hold.settle(cost, atMs);
       report(cost);
     };
-    return { result, settle };
+    return { result, hold: { ...hold, settle } };
   }
 
   /**
@@ -153,15 +153,15 @@ function isCostInvalid({ cost }: Check, applied: Limit[] | undefined, defined = 
   return applied !== undefined && (applied.some((one) => exceedsCapacity(cost, one)) || hasUnknownName(cost, defined!));
 }
 
-/** Limits all times in a denial and its parts to {@link RETRY_MS_MAX} from now. */
-function capWait<Result extends Omit<RateLimitResult, "counted">>(result: Result, nowMs: number): Result {
+/** Gives a denial and its parts the reason `outage`, and limits their times to {@link RETRY_MS_MAX} from now. */
+function toOutageDenial<Result extends Omit<RateLimitResult, "counted">>(result: Result, nowMs: number): Result {
   const { allowed, resetTime, retryAfterMs = RETRY_MS_MAX, limits, results } = result;
   return {
     ...result,
     resetTime: Math.min(resetTime, nowMs + RETRY_MS_MAX),
-    ...(!allowed && { retryAfter: 1, retryAfterMs: Math.min(retryAfterMs, RETRY_MS_MAX) }),
-    ...(limits && { limits: limits.map((one) => capWait(one, nowMs)) }),
-    ...(results && { results: results.map((one) => capWait(one, nowMs)) }),
+    ...(!allowed && { reason: "outage", retryAfter: 1, retryAfterMs: Math.min(retryAfterMs, RETRY_MS_MAX) }),
+    ...(limits && { limits: limits.map((one) => toOutageDenial(one, nowMs)) }),
+    ...(results && { results: results.map((one) => toOutageDenial(one, nowMs)) }),
   };
 }
 

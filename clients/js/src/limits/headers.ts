@@ -20,8 +20,8 @@ const INTEGER_MAX = 999_999_999_999_999;
 /**
  * Returns the response headers that the guide's callers set: `X-RateLimit-Remaining`, `X-RateLimit-Reset` (ISO 8601),
  * and `Retry-After` if the request is denied and waiting can help. Adds `X-RateLimit-Limit` if the result or the
- * `config` contains the limit. Soft limits get no headers. If the cluster did not decide the check, returns at most
- * `Retry-After`.
+ * `config` contains the limit. Soft and skipped limits get no headers. If the cluster did not decide the check, returns
+ * at most `Retry-After`.
  *
  * @throws {TypeError} if `standardHeaders` is an unsupported revision.
  */
@@ -31,7 +31,7 @@ export function rateLimitHeaders(
   options?: RateLimitHeadersOptions,
 ): Record<string, string> {
   const { remaining, resetTime, retryAfter, counted } = result;
-  const limits = result.limits?.filter(({ soft }) => !soft);
+  const limits = selectEnforced(result.limits);
   const wait = retryAfter === undefined ? {} : { "Retry-After": String(retryAfter) };
   if (counted === false || limits?.length === 0) return wait;
   // If there are several limits, find the limit that determined the result.
@@ -45,6 +45,13 @@ export function rateLimitHeaders(
     ...wait,
     ...(options?.standardHeaders === undefined ? {} : buildStandardHeaders(result, limits, own, options)),
   };
+}
+
+/** Returns the limits that the headers list, or undefined if the result's top-level fields describe its only limit. */
+function selectEnforced(limits: readonly LimitResult[] = []): LimitResult[] | undefined {
+  const consulted = limits.filter(({ skipped }) => !skipped);
+  if (consulted.length <= 1 && !consulted[0]?.soft) return undefined;
+  return consulted.filter(({ soft }) => !soft);
 }
 
 export function validateRevision(revision: StandardHeaders | undefined): void {

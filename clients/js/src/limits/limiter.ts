@@ -5,7 +5,7 @@ import type { BindingRoute } from "../transport/cluster.js";
 import type { WaitUntil } from "../env.js";
 import { isUndecided, batchItem, type Reply, parseReply, TallykeepError } from "../error.js";
 import { Fallback } from "./fallback.js";
-import type { Settle } from "./local-counts.js";
+import type { LocalHold } from "./local-counts.js";
 import { Settlements } from "./settlements.js";
 import { Batcher, type BatchItem } from "../transport/batcher.js";
 import { IS_WORKERS } from "../util/platform.js";
@@ -21,8 +21,8 @@ export type DecisionBody = (Check | { checks: Check[]; atomic?: true }) & { ttlM
 
 type SendOptions = { readonly ctx?: WaitUntil | undefined; readonly idempotencyKey?: string | undefined };
 
-/** Receives a result. A reservation also gets its id in the cluster, or the function that settles it in this process. */
-export type Resolve = (result: RateLimitResult, held?: string | Settle) => void;
+/** Receives a result. A reservation also gets its id in the cluster, or its hold in this process. */
+export type Resolve = (result: RateLimitResult, held?: string | LocalHold) => void;
 
 /** A call that is waiting for its decision. It is rejected only for programming or configuration errors. */
 export class PendingDecision implements BatchItem {
@@ -61,8 +61,8 @@ export class PendingDecision implements BatchItem {
     // A reservation whose response was lost cannot be committed, so the cluster bills it only on expiry.
     const mayBeBilled = request?.mayBeApplied && (ttlMs === undefined || onExpiry === "charge");
     const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, ctx };
-    const { result, settle } = this.fallback.decide(this.checks, error, options);
-    this.resolve(result, settle);
+    const { result, hold } = this.fallback.decide(this.checks, error, options);
+    this.resolve(result, hold);
   }
 }
 

@@ -11,8 +11,13 @@ const SWEEP_MS = 1_000;
 const DAY_MS = 24 * 60 * 60 * 1000;
 const PERIODS_MS = { day: DAY_MS, week: 7 * DAY_MS, month: 31 * DAY_MS, year: 366 * DAY_MS };
 
-/** Corrects what {@link LocalCounts.take} counted to the real cost. An undefined cost keeps the counted amount. */
-export type Settle = (cost: Cost | undefined, nowMs: number) => void;
+/** What {@link LocalCounts.take} has counted. */
+export interface LocalHold {
+  /** Corrects the counts to the real cost. An undefined cost keeps the counted amount. */
+  settle(cost: Cost | undefined, nowMs: number): void;
+  /** Keeps the slots of `concurrency` limits for another ttl, unless they have expired. Returns that ttl. */
+  renew(nowMs: number): number;
+}
 
 /** The counter of one identifier for one limit. */
 interface Counter {
@@ -24,6 +29,8 @@ interface Counter {
   used: number;
   /** When a token bucket was last refilled. */
   refilledMs: number;
+  /** When the window began. Unlike the end, which a `concurrency` limit postpones, this identifies the window. */
+  startMs: number;
   /** When the window ends, or the bucket is full again. The counter has expired from then on. */
   endMs: number;
 }
@@ -87,13 +94,13 @@ export class LocalCounts {
 
   /**
    * Counts checks in all of their limits, or in none. Returns the result of each limit of each check.
-   * @param ttlMs The window length to use for a `concurrency` limit.
+   * @param ttlMs How long a `concurrency` limit keeps its slots after the last one was taken or renewed.
    */
   take(
     checks: readonly { check: Check; limits: readonly Limit[] }[],
     nowMs: number,
     ttlMs: number,
-  ): { results: LimitResult[][]; settle: Settle } {
+  ): { results: LimitResult[][]; hold: LocalHold } {
     this.#own.sweep(nowMs);
     this.#shared.sweep(nowMs);
     const claims = checks.map(({ check, limits }) => limits.map((limit) => this.#claim(check, limit, nowMs, ttlMs)));
@@ -101,13 +108,19 @@ export class LocalCounts {
     const waitsMs = new Map(all.map((claim, index) => [claim, computeWaitMs(claim, all.slice(0, index), nowMs)]));
     if (all.every((claim) => waitsMs.get(claim) === 0)) for (const claim of all) add(claim, claim.cost, nowMs);
     const results = claims.map((some) => some.map((claim) => toLimitResult(claim, waitsMs.get(claim)!, nowMs)));
-    const endsMs = all.map(({ count }) => count?.endMs);
+    const snapshots = all.map(({ count }) => count && { ...count });
     // Remove the counters that stayed empty, so that a check that counted nothing uses no memory.
     for (const { check } of checks) this.#own.prune(this.#hashIdentifier(check), nowMs);
-    const settle: Settle = (cost, atMs) => {
-      all.forEach((claim, index) => this.#settle(claim, endsMs[index], cost, atMs));
+    const hold: LocalHold = {
+      settle: (cost, atMs) => all.forEach((claim, index) => this.#settle(claim, snapshots[index]!, cost, atMs)),
+      renew: (atMs) => {
+        for (const [index, claim] of all.entries()) {
+          if (isStillCounted(claim, snapshots[index]!, atMs)) keepSlots(claim, atMs);
+        }
+        return ttlMs;
+      },
     };
-    return { results, settle };
+    return { results, hold };
   }
 
   /** Returns true if the check's identifier has its own counter, rather than a shared counter or none. */
@@ -145,7 +158,7 @@ export class LocalCounts {
       const shared = this.#shared.find(slot, limitId);
       // The identifier may have used the shared counter, so its own counter starts as a copy of it.
       const { name, metered } = limit;
-      const start = { limitId, name, metered, used: 0, refilledMs: nowMs, endMs: nowMs, ...shared };
+      const start = { limitId, name, metered, used: 0, refilledMs: nowMs, startMs: nowMs, endMs: nowMs, ...shared };
       count = this.#own.add(hash, start) ?? shared ?? this.#shared.add(slot, start);
     }
     const claim = { check, limit, windowMs, cost, claimedMs: nowMs, count };
@@ -155,14 +168,13 @@ export class LocalCounts {
 
   /**
    * Corrects a claim to its real cost.
-   * @param endMs The end of the window in which the claim was counted.
+   * @param snapshot The claim's counter, just after the claim was counted.
    */
-  #settle(claim: Claim, endMs: number | undefined, cost: Cost | undefined, nowMs: number): void {
+  #settle(claim: Claim, snapshot: Counter, cost: Cost | undefined, nowMs: number): void {
     const { check, limit, windowMs } = claim;
     const real = limit.algorithm === "concurrency" ? 0 : costForLimit(limit, cost, claim.cost);
     if (real > claim.cost) return add(this.#claim(check, limit, nowMs, windowMs), real - claim.cost, nowMs);
-    // Requests that were counted in an earlier window, or have been refilled since, are not refunded.
-    if (nowMs >= endMs! || !(isBucket(limit) || claim.count!.endMs === endMs)) return;
+    if (!isStillCounted(claim, snapshot, nowMs)) return;
     advance(claim, claim.count!, nowMs);
     const refilled = isBucket(limit) ? (Math.max(0, nowMs - claim.claimedMs) * limit.requests) / windowMs : 0;
     add(claim, Math.min(0, real - claim.cost + refilled), nowMs);
@@ -219,8 +231,25 @@ function add(claim: Claim, requests: number, nowMs: number): void {
   const { count, limit, windowMs } = claim;
   if (count === undefined || requests === 0) return;
   count.used = Math.max(0, count.used + Math.round(requests * unitsPerRequest(claim)));
-  if (isBucket(limit)) count.endMs = nowMs + Math.ceil(count.used / limit.requests);
-  else if (nowMs >= count.endMs) count.endMs = nowMs + windowMs;
+  if (isBucket(limit)) {
+    count.endMs = nowMs + Math.ceil(count.used / limit.requests);
+  } else if (nowMs >= count.endMs) {
+    count.startMs = nowMs;
+    count.endMs = nowMs + windowMs;
+  } else if (requests > 0) {
+    keepSlots(claim, nowMs);
+  }
+}
+
+/** Postpones the end of a `concurrency` limit's window. Its slots expire together, which bounds the memory. */
+function keepSlots({ count, limit, windowMs }: Claim, nowMs: number): void {
+  if (limit.algorithm === "concurrency") count!.endMs = Math.max(count!.endMs, nowMs + windowMs);
+}
+
+/** Returns false if a claim was counted in an earlier window, or its bucket has refilled since the `snapshot`. */
+function isStillCounted({ count, limit }: Claim, snapshot: Counter, nowMs: number): boolean {
+  if (isBucket(limit)) return nowMs < snapshot.endMs;
+  return count!.startMs === snapshot.startMs && nowMs < count!.endMs;
 }
 
 /**

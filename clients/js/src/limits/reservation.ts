@@ -2,12 +2,13 @@
 
 import { type Check, type Cost, type RateLimitResult, validateCost } from "./check.js";
 import type { WaitUntil } from "../env.js";
-import { expectField, isUndecided } from "../error.js";
+import { expectField, isUndecided, parseReply, TallykeepError } from "../error.js";
 import { IS_WORKERS } from "../util/platform.js";
 import { validateInteger } from "../util/validate.js";
 import type { Limiter } from "./limiter.js";
-import type { Settle } from "./local-counts.js";
-import { abandonSettlement, type Settlement, settlementFailures } from "./settlements.js";
+import type { LocalHold } from "./local-counts.js";
+import { type Lifetime, Renewal } from "./renewal.js";
+import { abandonSettlement, type SettleItem } from "./settlements.js";
 
 /** The result of a call that reserves. It has a `reservation` if the request is allowed. */
 export type ReservationResult = RateLimitResult &
@@ -18,11 +19,12 @@ export const TTL_MS_MAX = 24 * 60 * 60 * 1000;
 const LOCAL_ID = "local";
 
 /**
- * Reserved capacity, until it is committed or released, or expires.
+ * Reserved capacity, until it is committed or released, or expires. A reservation of a metered limit can still be
+ * committed after it has expired, for 35 days from its creation, unless `onExpiry` is `charge`.
  *
  * A commit or a release takes effect once, and any process can safely repeat it for five minutes. It is sent even if
  * it is not awaited, and is retried until `timeoutMs` has elapsed, whichever nodes fail. The call then throws, and the
- * client resends it in the background for five minutes. A Worker needs `ctx` for all this, and resends for 25 s.
+ * client resends it in the background until it is closed. A Worker needs `ctx` for all this, and resends for 25 s.
  */
 export class Reservation {
   /** The id for `client.reservation`. It is `local` if the fallback allowed the request: use only this object then. */
@@ -30,17 +32,28 @@ export class Reservation {
   readonly #limiter: Limiter;
   readonly #checks: readonly Check[];
   readonly #ctx: WaitUntil | undefined;
-  readonly #settleLocally: Settle | undefined;
+  readonly #localHold: LocalHold | undefined;
+  /** Unknown for a handle that was made from an id, until it is extended. */
+  #lifetime: Lifetime | undefined;
+  /** Set only while a scope renews the reservation. */
+  #renewal: Renewal | undefined;
   #recorded: Cost | undefined;
   #isSettled = false;
 
-  /** @param held The id in the cluster, or the function that settles a reservation of the fallback. */
-  constructor(limiter: Limiter, held: string | Settle, checks: readonly Check[], ctx: WaitUntil | undefined) {
+  /** @param held The id in the cluster, or the hold of a reservation of the fallback. */
+  constructor(
+    limiter: Limiter,
+    held: string | LocalHold,
+    checks: readonly Check[],
+    ctx: WaitUntil | undefined,
+    lifetime?: Lifetime,
+  ) {
     this.id = typeof held === "string" ? held : LOCAL_ID;
-    this.#settleLocally = typeof held === "string" ? undefined : held;
+    this.#localHold = typeof held === "string" ? undefined : held;
     this.#limiter = limiter;
     this.#checks = checks;
     this.#ctx = ctx;
+    this.#lifetime = lifetime;
   }
 
   /**
@@ -53,33 +66,29 @@ export class Reservation {
 
   /**
    * Calls `work`, and then commits the reservation, unless `work` has settled it. Returns what `work` returns.
+   * Meanwhile, the reservation is renewed for up to a day, unless the client's `renewReservations` is false.
    *
    * If `work` throws, the recorded cost is committed, in which each limit that the reserved `cost` object names counts
    * 0 by default. Other limits keep their reserved cost, so a failed call still counts as a request.
    *
-   * @throws what `work` throws, or the cluster's rejection of the commit. After an outage, the commit is resent instead.
+   * @throws only what `work` throws. A commit that cannot be billed is written to the console.
    */
   async run<Value>(work: (reservation: Reservation) => Value | PromiseLike<Value>): Promise<Value> {
     const { openScopes } = this.#limiter.settlements;
-    const abort = () => this.#commitAfterFailure();
+    const abort = () => this.#endScope({ failed: true });
     // A Worker may drop a request without ending its scope.
     if (!IS_WORKERS) openScopes.add(abort);
-    let value: Value;
+    this.#startRenewal();
     try {
-      value = await work(this);
+      const value = await work(this);
+      await this.#endScope();
+      return value;
     } catch (error) {
       await abort();
       throw error;
     } finally {
       openScopes.delete(abort);
     }
-    try {
-      if (!this.#isSettled) await this.commit();
-    } catch (error) {
-      // An error would discard finished work, which the resent commit then bills.
-      if (!isUndecided(error) || (IS_WORKERS && this.#ctx === undefined)) throw error;
-    }
-    return value;
   }
 
   /**
@@ -92,10 +101,11 @@ export class Reservation {
    * @throws {TypeError} if `cost` is invalid.
    * @throws {TallykeepError} during an outage, or if the cluster rejects the commit: 409 `reservation_settled` after a
    * release or a commit with a different cost, 404 `unknown_reservation`, or 400 `unknown_limit` if `cost` names a limit
-   * that was not reserved. A number other than 0 gets a 400 if metered limits were reserved with different costs.
+   * that was not reserved. A number other than 0 gets a 400 if metered limits were reserved with different costs. A
+   * handle that was made from the id `local` cannot bill, and throws `local_reservation`.
    */
   async commit(cost?: Cost): Promise<void> {
-    await this.#settle("commit", mergeCosts(this.#recorded, validateCost("cost", cost)));
+    await this.#settle({ action: "commit", cost: mergeCosts(this.#recorded, validateCost("cost", cost)) });
   }
 
   /**
@@ -103,7 +113,7 @@ export class Reservation {
    * @throws {TallykeepError} in the same cases as {@link commit}.
    */
   release(): Promise<void> {
-    return this.#settle("release", undefined);
+    return this.#settle({ action: "release" });
   }
 
   /**
@@ -114,36 +124,75 @@ export class Reservation {
   async extend(ttlMs: number): Promise<void> {
     validateInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
     if (this.id === LOCAL_ID) return;
-    const path = `/reservations/${encodeURIComponent(this.id)}/extend`;
-    expectField("extension", await this.#limiter.route.post(path, { ttlMs }), "state");
+    this.#lifetime = await this.#postExtend({ ttlMs });
+    this.#renewal?.schedule(this.#lifetime);
   }
 
-  async #commitAfterFailure(): Promise<void> {
+  /** Without `ttlMs`, the cluster uses the reservation's own ttl, and never moves the expiry closer. */
+  async #postExtend(body: { ttlMs?: number }, signal?: AbortSignal): Promise<Lifetime> {
+    const { route } = this.#limiter;
+    const request = route.buildPost(`/reservations/${encodeURIComponent(this.id)}/extend`, JSON.stringify(body));
+    const sentMs = performance.now();
+    const reply = parseReply(await route.cluster.send({ ...request, signal }));
+    const { expiresInMs } = expectField<{ expiresInMs: number }>("extension", reply, "expiresInMs");
+    return { sentMs, leftMs: expiresInMs };
+  }
+
+  #startRenewal(): void {
+    if (!this.#limiter.route.cluster.settings.renewReservations || this.#isSettled) return;
+    const hold = this.#localHold;
+    if (this.id === LOCAL_ID && hold === undefined) return;
+    this.#renewal ??= new Renewal(async (signal) =>
+      hold ? { sentMs: performance.now(), leftMs: hold.renew(Date.now()) } : this.#postExtend({}, signal),
+    );
+    this.#renewal.schedule(this.#lifetime);
+  }
+
+  #stopRenewal(): void {
+    this.#renewal?.cancel();
+    this.#renewal = undefined;
+  }
+
+  async #endScope(outcome?: { failed: true }): Promise<void> {
+    this.#stopRenewal();
     if (this.#isSettled) return;
-    const zeros = this.#checks.flatMap(({ cost }) => Object.keys(cost ?? {}).map((name) => [name, 0]));
-    const cost = mergeCosts(zeros.length === 0 ? undefined : Object.fromEntries(zeros), this.#recorded);
-    await this.#settle("commit", cost).catch((error) => {
-      // A commit that got no decision is resent.
-      if (isUndecided(error)) settlementFailures.recordFailure(error);
-      else abandonSettlement({ reservation: this.id, action: "commit", cost }, error);
-    });
+    // An error would replace the outcome of the work. The commit has been reported, or is being resent.
+    await this.#settle({ action: "commit", cost: this.#recorded, ...outcome }, { endsScope: true }).catch(() => {});
   }
 
-  async #settle(action: Settlement["action"], cost: Cost | undefined): Promise<void> {
+  async #settle(fields: Omit<SettleItem, "reservation">, { endsScope = false } = {}): Promise<void> {
+    const item = { reservation: this.id, ...fields };
+    const settlement = { item, checks: this.#checks, endsScope, mayBeSettled: false };
     const isFirst = !this.#isSettled;
     this.#isSettled = true;
     try {
-      if (this.id !== LOCAL_ID) {
-        await this.#limiter.settlements.send({ reservation: this.id, action, cost }, isFirst, this.#ctx);
-      } else if (isFirst) {
-        this.#settleLocally?.(action === "release" ? 0 : cost, Date.now());
-      }
+      if (this.id === LOCAL_ID) this.#settleLocally(item, isFirst);
+      else await this.#limiter.settlements.send(settlement, isFirst, this.#ctx);
     } catch (error) {
+      if (this.id === LOCAL_ID && endsScope) abandonSettlement(settlement, error);
       // A rejected settlement leaves the reservation open.
       if (isFirst && !isUndecided(error)) this.#isSettled = false;
       throw error;
+    } finally {
+      if (this.#isSettled) this.#stopRenewal();
     }
   }
+
+  #settleLocally({ action, cost, failed }: SettleItem, isFirst: boolean): void {
+    if (this.#localHold === undefined && action === "commit") {
+      const message = "the fallback allowed this reservation, so it cannot be billed by its id; use charge instead";
+      throw new TallykeepError(message, { code: "local_reservation", retryable: false });
+    }
+    if (!isFirst) return;
+    const actual = failed ? mergeCosts(zeroNamedCosts(this.#checks), cost) : cost;
+    this.#localHold?.settle(action === "release" ? 0 : actual, Date.now());
+  }
+}
+
+/** Returns 0 for each limit that a reserved cost names, which is the cluster's default for a failed commit. */
+function zeroNamedCosts(checks: readonly Check[]): Cost | undefined {
+  const zeros = checks.flatMap(({ cost }) => Object.keys(cost ?? {}).map((name) => [name, 0]));
+  return zeros.length === 0 ? undefined : Object.fromEntries(zeros);
 }
 
 function mergeCosts(earlier: Cost | undefined, later: Cost | undefined): Cost | undefined {

@@ -1,17 +1,35 @@
 /** Delivers commits and releases, whatever happens to their callers (docs/guide/clients.md). */
 
 import type { WaitUntil } from "../env.js";
-import { expectField, isUndecided } from "../error.js";
+import { expectField, isUndecided, mayHaveBeenApplied, type Reply } from "../error.js";
 import { Batcher } from "../transport/batcher.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import { Outbox, RESEND_MS } from "../transport/outbox.js";
+import type { WireRequest } from "../transport/transport.js";
 import { FailureLog } from "../util/failure-log.js";
 import { IS_WORKERS } from "../util/platform.js";
-import type { Cost } from "./check.js";
+import type { Check, Cost } from "./check.js";
 
-export type Settlement = { reservation: string; action: "commit" | "release"; cost: Cost | undefined };
+/** Maximum number of settlements that are kept for resending. */
+const PENDING_MAX = 100_000;
+/** The codes with which the cluster rejects the settlement of a reservation that has ended, perhaps with a bill. */
+const ENDED_CODES = ["unknown_reservation", "reservation_settled", "reservation_expired"];
 
-export const settlementFailures = new FailureLog("a reservation was not settled", "reservations were not settled");
+/** An item of `POST /settle/batch`. */
+export type SettleItem = { reservation: string; action: "commit" | "release"; cost?: Cost | undefined; failed?: true };
+
+/** A commit or a release, and what is reported with it if it cannot be delivered. */
+export interface Settlement {
+  readonly item: SettleItem;
+  /** What was reserved. A handle that was made from an id has no checks. */
+  readonly checks: readonly Check[];
+  /** Whether a scope's end has caused it, so that no caller receives its error. */
+  readonly endsScope: boolean;
+  /** Whether the cluster may have settled the reservation, although it has not acknowledged this settlement. */
+  mayBeSettled: boolean;
+}
+
+const settlementFailures = new FailureLog("a reservation is not settled yet", "reservations are not settled yet");
 
 /** The commits and releases of one binding. */
 export class Settlements {
@@ -32,13 +50,20 @@ export class Settlements {
    * @param mayResend Whether to resend it in the background if that attempt gets no decision.
    */
   send(settlement: Settlement, mayResend: boolean, ctx: WaitUntil | undefined): Promise<void> {
-    const endMs = performance.now() + RESEND_MS;
+    const endMs = IS_WORKERS ? performance.now() + RESEND_MS : Infinity;
     this.#outbox.add(settlement, ctx);
     const sent = this.#post(settlement);
     sent.catch((error) => {
-      const canResend = mayResend && isUndecided(error) && (!IS_WORKERS || ctx !== undefined);
-      if (canResend) this.#outbox.resend([settlement], () => this.#postAgain(settlement, endMs));
-      else this.#outbox.delete(settlement);
+      const needsResend = mayResend && isUndecided(error);
+      const canResend = this.#outbox.size <= PENDING_MAX && (!IS_WORKERS || ctx !== undefined);
+      if (needsResend && canResend) {
+        settlementFailures.recordFailure(error);
+        this.#outbox.resend([settlement], () => this.#postAgain(settlement, endMs));
+      } else if (needsResend || settlement.endsScope) {
+        this.#outbox.abandon(settlement, error);
+      } else {
+        this.#outbox.delete(settlement);
+      }
     });
     return sent;
   }
@@ -61,9 +86,32 @@ export class Settlements {
   }
 
   async #post(settlement: Settlement): Promise<void> {
-    expectField(settlement.action, await this.#batcher.call(JSON.stringify(settlement)), "state");
+    expectField(settlement.item.action, await this.#exchange(settlement), "state");
     this.#outbox.acknowledgedMs = performance.now();
     this.#outbox.delete(settlement);
+  }
+
+  /** Sends a settlement once, and updates its `mayBeSettled`. */
+  #exchange(settlement: Settlement): Promise<Reply> {
+    const wasInDoubt = settlement.mayBeSettled;
+    // The settlement may be abandoned while it is in flight.
+    settlement.mayBeSettled = true;
+    const isInDoubt = (request?: WireRequest) => wasInDoubt || request?.mayBeApplied === true;
+    return new Promise((resolve, reject) => {
+      this.#batcher.add({
+        json: JSON.stringify(settlement.item),
+        onReply(reply, request) {
+          const { code = "" } = Object(reply.body) as { code?: string };
+          const hasEnded = ENDED_CODES.includes(code);
+          settlement.mayBeSettled = isInDoubt(request) || hasEnded || mayHaveBeenApplied(reply.status, code);
+          resolve(reply);
+        },
+        onError(error, request) {
+          settlement.mayBeSettled = isInDoubt(request);
+          reject(error);
+        },
+      });
+    });
   }
 
   /** Returns false if the settlement needs another attempt. */
@@ -78,8 +126,14 @@ export class Settlements {
   }
 }
 
-/** Writes a settlement to the console, as an item that `POST /settle/batch` accepts. */
-export function abandonSettlement(settlement: Settlement, error: unknown): void {
-  settlementFailures.recordFailure(error);
-  console.log(JSON.stringify(settlement));
+/**
+ * Writes all that is known about a settlement to `console.error`, and its item to `console.log`. Unlike other failures,
+ * these are never summarized, because each may be a lost bill.
+ */
+export function abandonSettlement({ item, checks, mayBeSettled }: Settlement, error: unknown): void {
+  const reserved = checks.map(({ type, identifier, cost = 1 }) => ({ type, identifier, cost }));
+  const reason = error instanceof Error ? error.message : String(error);
+  const doubt = item.action === "commit" && mayBeSettled ? ", which may be billed already" : "";
+  console.error(`tallykeep: gave up a ${item.action}${doubt}: ${JSON.stringify({ ...item, reserved, reason })}`);
+  console.log(JSON.stringify(item));
 }

@@ -15,7 +15,17 @@ export interface RefundResult {
   /** The limit names in `amount` that had no effect. Absent if there are none. */
   unmatched?: string[];
   /** What each metered limit has returned, by its name. Absent if no metered limit was refunded. */
-  metered?: Record<string, Record<"allowance" | "credits" | "overage", number>>;
+  metered?: Record<string, MeteredRefund>;
+}
+
+/** What a refund has returned under one metered limit. */
+export interface MeteredRefund extends Record<"allowance" | "credits" | "overage", number> {
+  /** The part of `credits` that returned to expired grants, and so expired at once. */
+  expired: number;
+  /** The part of `credits` that returned to revoked grants, and so was revoked at once. */
+  revoked: number;
+  /** What was billed and requested, but not refunded, because the refund reached a bound on the number of grants. */
+  unrefunded: number;
 }
 
 /** Selects periods. `limit` is the size of the page. A date, such as `2027-01-31`, refers to a period's last day. */
@@ -29,7 +39,12 @@ export interface UsagePeriod
   extends Record<"type" | "identifier" | "limit" | "timeZone" | "lastDate", string>,
     Record<"startTime" | "endTime" | "admitted" | "refunded" | "total" | "overage" | "corrections", number> {
   status: "open" | "closed";
+  /** The identifier's last plan in this period. */
+  plan: string | null;
   allowance: number;
+  /** `total` is the sum of `paidByAllowance`, `paidByCredits` and `overage`. */
+  paidByAllowance: number;
+  paidByCredits: number;
   /** The total of each day with usage, keyed by its date. */
   days: Record<string, number>;
   credits?: Record<"opening" | "granted" | "returned" | "used" | "expired" | "revoked" | "closing", number>;
@@ -48,11 +63,19 @@ export type NewGrant = { id: string; limit: string; amount: number; expiresTime?
 
 /** A stored grant. Revocations lower its `amount`. `removed` is what the latest one took from its `balance`. */
 export interface Grant extends NewGrant, Record<"originalAmount" | "balance" | "removed" | "createdTime", number> {
+  /** What the grant has paid, less refunds. */
+  used: number;
   state: "active" | "used" | "expired" | "revoked";
 }
 
-/** The `grants` that have a balance, in the order of use, and the credits that refunds have `returned`, by limit name. */
-export type Grants = { grants: Grant[]; returned: Record<string, number> };
+/** Selects grants. `limit` is the size of the page. */
+export type GrantQuery = Pick<UsageQuery, "type" | "identifier" | "limit" | "cursor">;
+
+/**
+ * One page of the grants that have a balance. All those of a customer are on one page, in the order of use. Even an
+ * empty page has a `cursor` if there may be more.
+ */
+export type Grants = { grants: (Account & Grant)[]; cursor?: string };
 
 /** The fields of an object in a response, in which a field that is not set is null or absent. */
 type Nullable<Fields> = { [Name in keyof Fields]?: Fields[Name] | null };
@@ -79,7 +102,13 @@ export interface TermsChange {
   /** A later change of plan: by default at the end of the period, and to the policy's own limits. */
   pendingPlan?: Nullable<{ plan: string; time: number }> | undefined;
   billingPeriod?: BillingPeriod | undefined;
-  remove?: readonly ("plan" | "pendingPlan" | "billingPeriod")[] | undefined;
+  /** Changes by limit name. Each replaces its limit's previous override. */
+  overrides?: Terms["overrides"] | undefined;
+  /** Denies all checks and reservations, by default until the block is removed. */
+  block?: Nullable<{ expiresTime: number }> | undefined;
+  remove?: readonly ("plan" | "pendingPlan" | "billingPeriod" | "block")[] | undefined;
+  /** The names of the limits whose overrides to remove. */
+  removeOverrides?: readonly string[] | undefined;
   /** Allows a change of the billing period that ends an open metered period. */
   confirm?: boolean | undefined;
 }

@@ -3,7 +3,7 @@
  * send the same bytes and the same `Idempotency-Key`, so the cluster applies the request once.
  */
 
-import { isTemporary, parseReply, TallykeepError, timeoutError } from "../error.js";
+import { isTemporary, mayHaveBeenApplied, parseReply, TallykeepError, timeoutError } from "../error.js";
 import { startTimer } from "../util/platform.js";
 import { retryAfterMs } from "./retry-after.js";
 import type { WireResponse, Attempt, Transport, WireRequest } from "./transport.js";
@@ -29,8 +29,6 @@ const AVOID_MS = 5_000;
 const NOT_TALLYKEEP_CODES = /^(ERR_SSL|HPE)_(?!.*EOF)|(?<!UNKNOWN_)CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|^PATH_LEN/;
 /** The same errors in Deno and workerd, which report no codes. */
 const NOT_TALLYKEEP_MESSAGES = /invalid peer certificate|received corrupt message/;
-/** After any other 5xx, including that of a proxy, the request may have been applied. */
-const NOT_APPLIED_CODES = /^(no_leader|overloaded|not_yet_supported|insufficient_storage|\w+_full)$/;
 /** Older versions of workerd report only an "internal error", and write the cause to their own log. */
 const HIDDEN_CAUSE = "; the likely cause is that workerd's trustedCertificates lack the cluster's CA (see its log)";
 /** The error for a truncated response. Its code distinguishes it from a refused connection. */
@@ -138,7 +136,7 @@ export class Call {
   #onResponse(candidate: Candidate, response: WireResponse): void {
     if (isTruncated(this.#request, response)) return this.#onTransportError(candidate, TRUNCATED);
     const error = response.status < 400 ? undefined : toNodeError(candidate.node, response);
-    this.#endAttempt(candidate, response.status >= 500 && !NOT_APPLIED_CODES.test(String(error?.code)));
+    this.#endAttempt(candidate, mayHaveBeenApplied(response.status, error?.code));
     if (error?.retryable)
       return this.#retry(candidate, error, retryAfterMs(response.header("retry-after"), Date.now()));
     for (const { node, attempt, sentAtMs } of this.#candidates) {

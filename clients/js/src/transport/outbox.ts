@@ -48,6 +48,10 @@ export class Outbox<Item> {
     occupied.add(this);
   }
 
+  get size(): number {
+    return this.#items.size;
+  }
+
   has(item: Item): boolean {
     return this.#items.has(item);
   }

@@ -19,13 +19,14 @@ const ROUTES = {
   "/prepare": async (request) => {
     const { url, scenarios, killUrl } = await request.json();
     const killLeader = async () => (await fetch(killUrl)).text();
-    prepared = { client: new Client({ url, timeoutMs: 60_000 }), scenarios, killLeader };
+    const connect = () => new Client({ url, timeoutMs: 60_000 });
+    prepared = { client: connect(), secondClient: connect(), scenarios, killLeader };
   },
   // This route tests for a Deno bug that delays `setImmediate` callbacks (denoland/deno#34369). Reading a request body
   // would hide the bug, so the scenario's name is passed in the URL.
   "/scenario": (request, ctx) => {
-    const { client, scenarios, killLeader } = prepared;
-    return runScenario(client, scenarios[new URL(request.url).searchParams.get("name")], { ctx, killLeader });
+    const { client, scenarios, ...options } = prepared;
+    return runScenario(client, scenarios[new URL(request.url).searchParams.get("name")], { ...options, ctx });
   },
 };
 

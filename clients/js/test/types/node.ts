@@ -76,8 +76,7 @@ export async function used(identifier: string, tokens: number): Promise<number> 
 export async function cancel(identifier: string): Promise<number | undefined> {
   const account = { identifier, type: "chat" };
   const terms = await client.changeTerms({ ...account, pendingPlan: { plan: "free" }, remove: ["billingPeriod"] });
-  // @ts-expect-error Only an operator can block an identifier.
-  await client.changeTerms({ ...account, block: {} });
+  await client.changeTerms({ ...account, block: {}, overrides: { tokens: { requests: 5 } } });
   return terms.limits[0]?.alertRemaining?.[0] ?? terms.pendingPlan?.time;
 }
 export async function reserved(identifier: string): Promise<string | undefined> {

@@ -1,0 +1,56 @@
+/** Renews a reservation while its scope runs (docs/guide/clients.md, "Reservations"). */
+
+import { isUndecided } from "../error.js";
+
+const INTERVAL_MS_MIN = 100;
+const BACKOFF_MS_MAX = 1_000;
+/** When a scope first renews a reservation whose expiry it does not know. */
+const UNKNOWN_EXPIRY_DELAY_MS = 500;
+/** How long a scope renews, so that work that hangs does not keep its hold forever. */
+const DURATION_MS_MAX = 24 * 60 * 60 * 1000;
+
+/** The time that a reservation had left, at least, when a request was sent at `sentMs`. */
+export type Lifetime = { sentMs: number; leftMs: number };
+
+/** The renewals of one scope. All times are on the `performance.now()` clock. */
+export class Renewal {
+  readonly #endMs = performance.now() + DURATION_MS_MAX;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+  #inFlight: AbortController | undefined;
+  #backoffMs = INTERVAL_MS_MIN;
+
+  constructor(private readonly renew: (signal: AbortSignal) => Promise<Lifetime>) {}
+
+  /** Schedules the next renewal for the middle of `lifetime`. It replaces one that is scheduled or in flight. */
+  schedule(lifetime: Lifetime | undefined): void {
+    this.cancel();
+    this.#backoffMs = INTERVAL_MS_MIN;
+    if (lifetime === undefined) this.#setTimer(UNKNOWN_EXPIRY_DELAY_MS);
+    else this.#setTimer(lifetime.sentMs + Math.max(lifetime.leftMs / 2, INTERVAL_MS_MIN) - performance.now());
+  }
+
+  cancel(): void {
+    clearTimeout(this.#timer);
+    this.#inFlight?.abort();
+  }
+
+  #setTimer(delayMs: number): void {
+    this.#timer = setTimeout(() => this.#attempt(), Math.max(0, Math.ceil(delayMs)));
+    this.#timer.unref?.();
+  }
+
+  async #attempt(): Promise<void> {
+    if (performance.now() >= this.#endMs) return;
+    this.#inFlight = new AbortController();
+    const { signal } = this.#inFlight;
+    try {
+      const lifetime = await this.renew(signal);
+      if (!signal.aborted) this.schedule(lifetime);
+    } catch (error) {
+      // A rejection ends only the hold. The commit reports it if the work cannot be billed either.
+      if (signal.aborted || !isUndecided(error)) return;
+      this.#setTimer(this.#backoffMs);
+      this.#backoffMs = Math.min(2 * this.#backoffMs, BACKOFF_MS_MAX);
+    }
+  }
+}
