@@ -6,7 +6,7 @@
 //!
 //! `.ci/full oracle` runs each of them for a million operations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::collection::vec;
 use proptest::option;
@@ -17,16 +17,16 @@ use serde_json::{Value, json};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 use tallykeep_primitives::terms::TermsChange;
-use tallykeep_primitives::usage::{Action, Grant, Statement};
+use tallykeep_primitives::usage::{Action, Grant, Payment, Returned, Statement};
 
 use super::server::{
-    HOUR_MS, Server, TYPE, locate, namespace, parse_changes, parse_limits, run_cases,
+    DAY_MS, HOUR_MS, JOB_MS_MAX, Server, TYPE, locate, namespace, parse_changes, parse_limits,
+    run_cases,
 };
 use crate::limits::billing::{Account, BillingRecord, Meter};
 use crate::limits::limiter::Rule;
 use crate::*;
 
-const DAY_MS: u64 = 24 * HOUR_MS;
 /// 2027-01-15T08:00Z.
 const START_MS: u64 = 1_800_000_000_000;
 
@@ -34,44 +34,39 @@ const START_MS: u64 = 1_800_000_000_000;
 fn cost_is_billed_to_allowance_then_credits_then_overage() {
     run_cases(10_000, customer_scenario(), |(allowance, is_soft, steps)| {
         let mut customer = Customer::new(allowance, is_soft);
-        // How much of each day's allowance the customer has used.
-        let mut used = BTreeMap::<u64, u64>::new();
         for step in steps {
             let mut expected = customer.read_totals();
             let credits = customer.count_credits();
             let today = customer.server.now_ms / DAY_MS;
             let effect = customer.perform(&step, None);
-            if let Effect::Billed { day, cost } = effect {
+            if let Effect::Billed { day, cost, expired } = effect {
                 // The allowance of a past day is available only from its statement.
                 let allowance = match day == today {
                     true => customer.allowance,
                     false => customer.closed.get(&day).map_or(0, |closed| closed.allowance),
                 };
-                let used = used.entry(day).or_default();
-                let from_allowance = cost.min(allowance.saturating_sub(*used));
-                let from_credits = credits.min(cost - from_allowance);
-                *used += from_allowance;
-                prop_assert_eq!(customer.count_credits(), credits - from_credits, "{:?}", step);
-                let (total, overage) = expected.entry(day).or_default();
-                *total += cost.cast_signed();
-                *overage += (cost - from_allowance - from_credits).cast_signed();
-            } else if let Effect::Refunded {
-                day,
-                returned: [allowance, returned_credits, cancelled_overage],
-            } = effect
-            {
-                *used.entry(day).or_default() -= allowance;
-                prop_assert_eq!(customer.count_credits(), credits + returned_credits, "{:?}", step);
-                let (total, overage) = expected.entry(day).or_default();
-                *total -= (allowance + returned_credits + cancelled_overage).cast_signed();
-                *overage -= cancelled_overage.cast_signed();
+                let paid = expected.entry(day).or_default();
+                let from_allowance = cost.min(allowance.saturating_sub(paid.allowance));
+                let from_expired = expired.min(cost - from_allowance);
+                let from_valid = credits.min(cost - from_allowance - from_expired);
+                prop_assert_eq!(customer.count_credits(), credits - from_valid, "{:?}", step);
+                paid.allowance += from_allowance;
+                paid.credits += from_expired + from_valid;
+                paid.overage += cost - from_allowance - from_expired - from_valid;
+            } else if let Effect::Refunded { day, returned } = effect {
+                let refilled = returned.credits - returned.expired - returned.revoked;
+                prop_assert_eq!(customer.count_credits(), credits + refilled, "{:?}", step);
+                let paid = expected.entry(day).or_default();
+                paid.allowance -= returned.allowance;
+                paid.credits -= returned.credits;
+                paid.overage -= returned.overage;
             } else if !matches!(step, Step::Wait { .. } | Step::Grant { .. } | Step::Revoke { .. })
             {
                 prop_assert_eq!(customer.count_credits(), credits, "{:?}", step);
             }
             // Each day's usage and overage must change only as computed above. In particular, a grant, a reset or a
             // higher allowance must not reduce earlier overage.
-            expected.retain(|_, sums| *sums != (0, 0));
+            expected.retain(|_, paid| paid.total() > 0);
             prop_assert_eq!(customer.read_totals(), expected, "{:?}", step);
         }
         Ok(customer.server.operations)
@@ -80,7 +75,7 @@ fn cost_is_billed_to_allowance_then_credits_then_overage() {
 
 #[test]
 fn reservations_and_direct_charges_of_equal_cost_produce_the_same_bill() {
-    // Keep these times short, because a commit fails if its reservation expired more than five minutes ago.
+    // Keep these times short, because `OnExpiry::Charge` bills the estimate five minutes after the expiry.
     let times_ms = (0..100_000u64, 0..100_000u64);
     let on_expiry = select(&[OnExpiry::Release, OnExpiry::Charge][..]);
     let reserve = (0..60u64, select(&[1, 50_000, HOUR_MS][..]), on_expiry);
@@ -88,26 +83,21 @@ fn reservations_and_direct_charges_of_equal_cost_produce_the_same_bill() {
     let grants = vec((1..40u64, option::of(DAY_MS..3 * DAY_MS)), 0..4);
     let cases = (0..120u64, any::<bool>(), grants, calls);
     run_cases(10_000, cases, |(allowance, is_soft, grants, calls)| {
-        let [mut charged, mut reserved] = [(); 2].map(|()| {
-            let mut customer = Customer::new(allowance, is_soft);
-            for (id, &(amount, duration_ms)) in (0..).zip(&grants) {
-                customer.perform(&Step::Grant { id, amount, duration_ms }, None);
-            }
-            customer
-        });
+        let [mut charged, mut reserved] =
+            [(); 2].map(|()| Customer::new(allowance, is_soft).with_grants(&grants));
         let mut events = Vec::new();
         for (call, &(cost, _, (start_ms, duration_ms))) in calls.iter().enumerate() {
             charged.perform(&Step::Charge { cost, ago_ms: None }, None);
             events.extend([(start_ms, false, call), (start_ms + duration_ms, true, call)]);
         }
         events.sort_unstable();
-        let mut ids = vec![None; calls.len()];
+        let mut jobs = vec![None; calls.len()];
         for (after_ms, is_done, call) in events {
             let (cost, (estimate, ttl_ms, on_expiry), _) = calls[call];
             reserved.server.wait_until(START_MS + after_ms);
-            match ids[call] {
-                _ if !is_done => ids[call] = reserved.reserve(estimate, ttl_ms, on_expiry),
-                Some(id) => prop_assert!(reserved.commit(id, cost, None)),
+            match jobs[call] {
+                _ if !is_done => jobs[call] = reserved.reserve(estimate, ttl_ms, on_expiry),
+                Some(job) => prop_assert!(reserved.commit(job, Some(cost), None)),
                 // The reservation was denied. Charge the cost directly, so that both customers still have the same
                 // usage.
                 None => _ = reserved.perform(&Step::Charge { cost, ago_ms: None }, None),
@@ -122,6 +112,138 @@ fn reservations_and_direct_charges_of_equal_cost_produce_the_same_bill() {
         let billed: i64 = reserved.closed.values().map(|statement| statement.total).sum();
         prop_assert_eq!(billed, calls.iter().map(|(cost, ..)| cost.cast_signed()).sum::<i64>());
         Ok(charged.server.operations + reserved.server.operations)
+    });
+}
+
+#[test]
+fn committed_job_is_billed_once_however_long_it_took_and_whoever_commits_it() {
+    let delay_ms = || prop_oneof![0..600_000u64, 0..2 * DAY_MS, 0..JOB_MS_MAX, Just(JOB_MS_MAX)];
+    let reserve = (0..20u64, select(&[1, 60_000, DAY_MS][..]), 0..3 * DAY_MS);
+    // A job without a cost has failed. Each delay is that of a worker that commits the job.
+    let calls = vec((reserve, option::weighted(0.8, 0..30u64), vec(delay_ms(), 1..4)), 1..15);
+    let grants = vec((1..40u64, option::of(1..JOB_MS_MAX)), 0..4);
+    let cases = (0..120u64, any::<bool>(), grants, calls);
+    run_cases(3000, cases, |(allowance, is_soft, grants, calls)| {
+        let mut customer = Customer::new(allowance, is_soft).with_grants(&grants);
+        let mut events = Vec::new();
+        for (call, ((.., start_ms), _, delays_ms)) in calls.iter().enumerate() {
+            events.push((*start_ms, None, call));
+            events.extend(
+                delays_ms.iter().zip(0..).map(|(ms, worker)| (start_ms + ms, Some(worker), call)),
+            );
+        }
+        events.sort_unstable();
+        let mut jobs = vec![None; calls.len()];
+        let mut committed = BTreeSet::new();
+        let mut expected = BTreeMap::<u64, u64>::new();
+        for (after_ms, worker, call) in events {
+            let ((estimate, ttl_ms, _), cost, _) = calls[call];
+            customer.server.wait_until(START_MS + after_ms);
+            let Some(worker) = worker else {
+                jobs[call] = customer.reserve(estimate, ttl_ms, OnExpiry::Release);
+                continue;
+            };
+            let Some(job) = jobs[call] else { continue };
+            let is_accepted = customer.commit(job, cost, Some(format!("worker-{worker}")));
+            if committed.insert(call) {
+                prop_assert!(is_accepted, "the first commit of job {call} was rejected");
+                *expected.entry(job.created_ms / DAY_MS).or_default() += cost.unwrap_or(0);
+            }
+        }
+
+        customer.perform(&Step::Wait { ms: 2 * JOB_MS_MAX }, None);
+        expected.retain(|_, total| *total > 0);
+        let billed = customer.read_totals().into_iter().map(|(day, paid)| (day, paid.total()));
+        prop_assert_eq!(BTreeMap::from_iter(billed), expected);
+        Ok(customer.server.operations)
+    });
+}
+
+#[test]
+fn call_that_is_refunded_at_once_leaves_the_same_credits_with_the_same_expiries() {
+    let cases = (customer_scenario(), vec(1..40u64, 1..8));
+    run_cases(5000, cases, |((allowance, is_soft, mut steps), costs)| {
+        let mut customer = Customer::new(allowance, is_soft);
+        // A refund returns earlier overage first, and earlier credits before an allowance that was raised since.
+        steps.retain(|step| !matches!(step, Step::Override { .. }));
+        for (step, &cost) in steps.iter().zip(costs.iter().cycle()) {
+            customer.perform(step, None);
+            let (grants, totals) = (customer.read_grants(), customer.read_totals());
+            let today = customer.server.now_ms / DAY_MS;
+            if totals.get(&today).is_some_and(|paid| paid.overage > 0) {
+                continue;
+            }
+            if let Effect::Billed { .. } = customer.perform(&Step::Check { cost }, None) {
+                customer.perform(&Step::Refund { amount: cost, ago_ms: None }, None);
+            }
+            prop_assert_eq!(customer.read_grants(), grants, "after {:?}", step);
+            prop_assert_eq!(customer.read_totals(), totals, "after {:?}", step);
+        }
+        Ok(customer.server.operations)
+    });
+}
+
+#[test]
+fn revoking_all_grants_leaves_no_credits_whatever_is_refunded_before_or_after() {
+    let cases = (customer_scenario(), customer_scenario());
+    run_cases(5000, cases, |((allowance, is_soft, before), (.., mut after))| {
+        let mut customer = Customer::new(allowance, is_soft);
+        for step in &before {
+            customer.perform(step, None);
+        }
+        for id in customer.granted.clone().into_keys() {
+            customer.perform(&Step::Revoke { id, amount: 0 }, None);
+        }
+        prop_assert_eq!(customer.count_credits(), 0);
+
+        after.retain(|step| !matches!(step, Step::Grant { .. }));
+        after
+            .extend((0..10).map(|days| Step::Refund { amount: 1000, ago_ms: Some(days * DAY_MS) }));
+        let count_paid = |customer: &Customer| {
+            customer.read_totals().values().map(|paid| paid.credits).sum::<u64>()
+        };
+        for step in &after {
+            let paid = count_paid(&customer);
+            customer.perform(step, None);
+            prop_assert_eq!(customer.count_credits(), 0, "{:?}", step);
+            prop_assert!(count_paid(&customer) <= paid, "revoked credits paid for {step:?}");
+        }
+        Ok(customer.server.operations)
+    });
+}
+
+#[test]
+fn job_within_its_estimate_and_ttl_costs_the_same_if_credits_expire_while_it_runs() {
+    let grants = vec((1..40u64, option::weighted(0.7, 1..DAY_MS)), 1..5);
+    let calls = vec((0..DAY_MS, 0..30u64, 0..10u64), 1..8);
+    run_cases(3000, (0..20u64, grants, calls), |(allowance, grants, mut calls)| {
+        let [mut fast, mut slow] =
+            [(); 2].map(|()| Customer::new(allowance, false).with_grants(&grants));
+        calls.sort_unstable();
+        let mut jobs = Vec::new();
+        for (duration_ms, cost, margin) in calls {
+            if let Some(job) = slow.reserve(cost + margin, DAY_MS, OnExpiry::Release) {
+                jobs.push((job, duration_ms, cost));
+                fast.perform(&Step::Charge { cost, ago_ms: None }, None);
+            }
+        }
+        for (job, duration_ms, cost) in jobs {
+            slow.server.wait_until(START_MS + duration_ms);
+            prop_assert!(slow.commit(job, Some(cost), None));
+        }
+
+        for customer in [&mut fast, &mut slow] {
+            customer.perform(&Step::Wait { ms: 3 * DAY_MS }, None);
+        }
+        prop_assert!(slow.read_totals().values().all(|paid| paid.overage == 0));
+        prop_assert_eq!(slow.read_totals(), fast.read_totals());
+        prop_assert_eq!(slow.read_grants(), fast.read_grants());
+        for action in &slow.logged {
+            if let Action::Correction(correction) = action {
+                prop_assert_eq!(correction.credits, None, "a statement's credits were rewritten");
+            }
+        }
+        Ok(fast.server.operations + slow.server.operations)
     });
 }
 
@@ -228,7 +350,9 @@ fn usage_log_records_the_author_of_every_change_to_a_bill_or_to_customer_terms()
                     | Action::Revocation { author, .. }
                     | Action::Refund { author, .. }
                     | Action::Terms { author, .. } => (action.name(), author),
-                    Action::Threshold { .. } | Action::LowBalance { .. } => continue,
+                    Action::Threshold { .. }
+                    | Action::LowBalance { .. }
+                    | Action::Expiry { .. } => continue,
                 };
                 prop_assert_eq!(author.as_ref(), Some(&token), "{:?}: {:?}", step, action);
                 named.push(kind);
@@ -318,14 +442,15 @@ fn customer_scenario() -> impl Strategy<Value = (u64, bool, Vec<Step>)> {
 #[derive(Clone, Copy)]
 enum Effect {
     None,
+    /// `expired` is the number of expired credits that may pay for the cost.
     Billed {
         day: u64,
         cost: u64,
+        expired: u64,
     },
-    /// `returned` splits the refund by how the usage was paid: `[allowance, credits, overage]`.
     Refunded {
         day: u64,
-        returned: [u64; 3],
+        returned: Returned,
     },
     Granted,
     Revoked,
@@ -354,12 +479,23 @@ fn check(identifier: u8, tokens: u64) -> Check {
     Check { object, identifier, cost: cost_of(tokens), limits: CheckLimits::Policy(TYPE.into()) }
 }
 
+/// A reservation, as seen by its client.
+#[derive(Clone, Copy)]
+struct Job {
+    id: [u8; 16],
+    estimate: u64,
+    created_ms: u64,
+    expires_ms: u64,
+}
+
 struct Customer {
     server: Server,
     /// The customer's current daily allowance.
     allowance: u64,
-    /// The id and the creation day of each open reservation.
-    reservations: Vec<([u8; 16], u64)>,
+    /// The unsettled reservations of [`Step::Reserve`].
+    jobs: Vec<Job>,
+    /// The request that created each grant, by the grant's id.
+    granted: BTreeMap<u8, NewGrant>,
     /// The statement of each past day, with all corrections applied.
     closed: BTreeMap<u64, Statement>,
     /// The actions that the last step has added to the usage log.
@@ -368,20 +504,28 @@ struct Customer {
 
 impl Customer {
     fn new(allowance: u64, is_soft: bool) -> Self {
-        let (reservations, closed, logged) = Default::default();
+        let (jobs, granted, closed, logged) = Default::default();
         Self {
             server: server_with_plans(allowance, is_soft),
             allowance,
-            reservations,
+            jobs,
+            granted,
             closed,
             logged,
         }
     }
 
+    /// Adds a grant for each pair of amount and duration in ms.
+    fn with_grants(mut self, grants: &[(u64, Option<u64>)]) -> Self {
+        for (id, &(amount, duration_ms)) in (0..).zip(grants) {
+            self.perform(&Step::Grant { id, amount, duration_ms }, None);
+        }
+        self
+    }
+
     fn perform(&mut self, step: &Step, author: Option<String>) -> Effect {
         let effect = match self.send(step, author) {
-            Some(Effect::Billed { cost: 0, .. } | Effect::Refunded { returned: [0, 0, 0], .. })
-            | None => Effect::None,
+            Some(Effect::Billed { cost: 0, .. }) | None => Effect::None,
             Some(effect) => effect,
         };
         self.logged = self.server.read_new_usage();
@@ -407,21 +551,28 @@ impl Customer {
             Step::Wait { ms } => self.server.wait_until(now_ms + ms),
             Step::Check { cost } => {
                 let outcome = self.server.send(Operation::Check(check(0, cost)));
-                return is_allowed(outcome).then_some(Effect::Billed { day: to_day(None), cost });
+                return is_allowed(outcome).then_some(Effect::Billed {
+                    day: to_day(None),
+                    cost,
+                    expired: 0,
+                });
             }
             Step::Charge { cost, ago_ms } => {
                 let charge = Charge { check: check(0, cost), at_ms: to_time(ago_ms), author };
                 assert!(is_allowed(self.server.send(Operation::Charge(charge))));
-                return Some(Effect::Billed { day: to_day(ago_ms), cost });
+                return Some(Effect::Billed { day: to_day(ago_ms), cost, expired: 0 });
             }
             Step::Reserve { estimate } => {
-                let id = self.reserve(estimate, DAY_MS, OnExpiry::Release)?;
-                self.reservations.push((id, to_day(None)));
+                let job = self.reserve(estimate, DAY_MS, OnExpiry::Release)?;
+                self.jobs.push(job);
             }
             Step::Commit { back, cost } => {
-                let (id, day) =
-                    self.reservations.remove(self.reservations.len().checked_sub(back + 1)?);
-                return self.commit(id, cost, author).then_some(Effect::Billed { day, cost });
+                let job = self.jobs.remove(self.jobs.len().checked_sub(back + 1)?);
+                let day = job.created_ms / DAY_MS;
+                let expired = self.count_expired_credits(job);
+                let is_accepted = self.commit(job, Some(cost), author);
+                assert_eq!(is_accepted, now_ms <= job.created_ms + JOB_MS_MAX);
+                return is_accepted.then_some(Effect::Billed { day, cost, expired });
             }
             Step::Refund { amount, ago_ms } => {
                 let scope =
@@ -434,15 +585,15 @@ impl Customer {
                     amount,
                 }));
                 let Outcome::Refunded { metered, .. } = outcome else { panic!("{outcome:?}") };
-                let paid = metered["tokens"];
-                let returned = [paid.allowance, paid.credits, paid.overage];
-                return Some(Effect::Refunded { day: to_day(ago_ms), returned });
+                let returned = metered["tokens"];
+                let effect = Effect::Refunded { day: to_day(ago_ms), returned };
+                return (returned != Returned::default()).then_some(effect);
             }
             Step::Grant { id, amount, duration_ms } => {
                 let expires_ms = duration_ms.map(|ms| now_ms + ms);
-                let action =
-                    GrantAction::Create(NewGrant { limit: "tokens".into(), amount, expires_ms });
-                return is_new(self.server.change_grant(id, action, author))
+                let new = NewGrant { limit: "tokens".into(), amount, expires_ms };
+                self.granted.entry(id).or_insert_with(|| new.clone());
+                return is_new(self.server.change_grant(id, GrantAction::Create(new), author))
                     .then_some(Effect::Granted);
             }
             Step::Revoke { id, amount } => {
@@ -465,19 +616,28 @@ impl Customer {
         None
     }
 
-    /// Reserves `estimate`, and returns the reservation's id, or `None` if the request is denied.
-    fn reserve(&mut self, estimate: u64, ttl_ms: u64, on_expiry: OnExpiry) -> Option<[u8; 16]> {
+    /// Reserves `estimate`. Returns `None` if the request is denied.
+    fn reserve(&mut self, estimate: u64, ttl_ms: u64, on_expiry: OnExpiry) -> Option<Job> {
+        let created_ms = self.server.now_ms;
         let reserve = Some(Reserve { client: [0; 16], ttl_ms, on_expiry });
         let all = CheckAll { checks: vec![check(0, estimate)], reserve };
         match self.server.send(Operation::CheckAll(all)) {
-            Outcome::CheckedAll { reservation, .. } => reservation.map(|new| new.id),
+            Outcome::CheckedAll { reservation, .. } => {
+                reservation.map(|NewReservation { id, expires_ms }| Job {
+                    id,
+                    estimate,
+                    created_ms,
+                    expires_ms,
+                })
+            }
             outcome => panic!("{outcome:?}"),
         }
     }
 
-    /// Commits a reservation. Returns false if it is too late to commit.
-    fn commit(&mut self, id: [u8; 16], cost: u64, author: Option<String>) -> bool {
-        match self.server.settle(id, Settlement::Commit { cost: Some(cost_of(cost)) }, author) {
+    /// Commits a job at `cost`, or else as failed. Returns false if its reservation is no longer known.
+    fn commit(&mut self, job: Job, cost: Option<u64>, author: Option<String>) -> bool {
+        let commit = Settlement::Commit { cost: cost.map(cost_of), is_failed: cost.is_none() };
+        match self.server.settle(job.id, commit, author) {
             Outcome::Settled(_) => true,
             Outcome::Rejected(Rejection::UnknownReservation) => false,
             outcome => panic!("{outcome:?}"),
@@ -488,29 +648,48 @@ impl Customer {
         Account::load(&self.server.rows, namespace().id(), TYPE, &locate(0).1).unwrap().meters.pop()
     }
 
+    /// Returns the grants that have credits left.
     fn read_grants(&self) -> Vec<Grant> {
-        self.read_meter().map(|meter| meter.grants).unwrap_or_default()
+        let grants = self.read_meter().into_iter().flat_map(|meter| meter.grants);
+        grants.filter(|grant| grant.balance > 0).collect()
     }
 
     /// Returns the customer's total balance of unexpired credits.
     fn count_credits(&self) -> u64 {
-        let Some(Meter { grants, returned, .. }) = self.read_meter() else { return 0 };
-        let is_valid = |grant: &&Grant| grant.expires_time.is_none_or(|ms| self.server.now_ms < ms);
-        returned + grants.iter().filter(is_valid).map(|grant| grant.balance).sum::<u64>()
+        self.read_grants().iter().map(|grant| grant.balance_at(self.server.now_ms)).sum()
     }
 
-    /// Returns `(total usage, overage)` for each day, including today. Omits days without usage.
-    fn read_totals(&self) -> BTreeMap<u64, (i64, i64)> {
+    /// Returns how many of the credits that expired under `job` can still pay for it.
+    fn count_expired_credits(&self, job: Job) -> u64 {
+        let now_ms = self.server.now_ms;
+        let recent_ms = job.created_ms.max(now_ms - DAY_MS) + 1..=now_ms;
+        let mut unused = 0;
+        for (id, new) in &self.granted {
+            if now_ms < job.expires_ms && new.expires_ms.is_some_and(|ms| recent_ms.contains(&ms)) {
+                // Repeating the request returns the grant's current state.
+                let repeat = GrantAction::Create(new.clone());
+                let outcome = self.server.clone().change_grant(*id, repeat, None);
+                let Outcome::Grant { grant, .. } = outcome else { panic!("{outcome:?}") };
+                unused += grant.amount.saturating_sub(grant.used);
+            }
+        }
+        unused.min(job.estimate)
+    }
+
+    /// Returns what paid for the usage of each day, including today. Omits days without usage.
+    fn read_totals(&self) -> BTreeMap<u64, Payment> {
         let record = BillingRecord::default();
         let open = self.read_meter().into_iter().flat_map(|meter| meter.into_statements(&record));
         let open = Vec::from_iter(open);
-        let all = self
-            .closed
-            .values()
-            .chain(&open)
-            .filter(|statement| (statement.total, statement.overage) != (0, 0));
-        all.map(|statement| (statement.start_time / DAY_MS, (statement.total, statement.overage)))
-            .collect()
+        let mut totals = BTreeMap::new();
+        for statement in self.closed.values().chain(&open) {
+            let parts = [statement.paid_by_allowance, statement.paid_by_credits, statement.overage];
+            assert_eq!(statement.total, parts.iter().sum::<i64>(), "{statement:?}");
+            let [allowance, credits, overage] = parts.map(|part| part.try_into().unwrap());
+            totals.insert(statement.start_time / DAY_MS, Payment { allowance, credits, overage });
+        }
+        totals.retain(|_, paid| paid.total() > 0);
+        totals
     }
 }
 

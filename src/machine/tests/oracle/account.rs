@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tallykeep_primitives::limit::Limit;
-use tallykeep_primitives::usage::Payment;
+use tallykeep_primitives::usage::{Payment, Returned};
 
 use super::history::History;
 use super::terms::{find_date, find_period};
+use crate::tests::server::DAY_MS;
 
 /// The nonzero amounts of a statement, keyed by field name or by date.
 pub(super) type Figures = BTreeMap<String, i64>;
@@ -17,7 +18,10 @@ pub(super) struct Period {
     pub(super) range_ms: Range<u64>,
     limit: Limit,
     pub(super) allowance: u64,
+    pub(super) plan: Option<&'static str>,
     paid: Payment,
+    /// For each credit in `paid`, the index of its grant, in the order of use.
+    payers: Vec<usize>,
     /// The billed amounts, as tuples of usage time, statement field and amount.
     amounts: Vec<(u64, &'static str, u64)>,
     is_reserved: bool,
@@ -35,17 +39,21 @@ pub(super) struct Grant {
     pub(super) original: u64,
     pub(super) amount: u64,
     pub(super) balance: u64,
+    pub(super) used: u64,
+    /// The sum of the grant's expected `expiry` entries in the usage log.
+    pub(super) expired: u64,
+    created_ms: u64,
     expires_ms: u64,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Account {
     limit: Limit,
+    plan: Option<&'static str>,
     now_ms: u64,
     periods: Vec<Period>,
     /// The grants in the order of their creation.
     pub(super) grants: Vec<Grant>,
-    returned: u64,
     /// The reserved cost of each open reservation, keyed by reservation number.
     holds: BTreeMap<usize, u64>,
     /// The value of `remaining()` after the last operation. `None` if the account has no open billing period, no
@@ -57,17 +65,8 @@ pub(super) struct Account {
 
 impl Account {
     pub(super) fn new(limit: &Limit, now_ms: u64) -> Self {
-        let (periods, grants, returned, holds, last_remaining, alerts) = Default::default();
-        Self {
-            limit: limit.clone(),
-            now_ms,
-            periods,
-            grants,
-            returned,
-            holds,
-            last_remaining,
-            alerts,
-        }
+        let (plan, periods, grants, holds, last_remaining, alerts) = Default::default();
+        Self { limit: limit.clone(), plan, now_ms, periods, grants, holds, last_remaining, alerts }
     }
 
     fn find(&self, at_ms: u64) -> Option<usize> {
@@ -90,7 +89,9 @@ impl Account {
                 range_ms,
                 limit: self.limit.clone(),
                 allowance: self.limit.requests,
+                plan: self.plan,
                 paid: Payment::default(),
+                payers: Vec::new(),
                 amounts: Vec::new(),
                 is_reserved: false,
                 is_exhausted: false,
@@ -117,18 +118,19 @@ impl Account {
         History::count_key(limit) == History::count_key(&self.limit)
     }
 
-    /// Switches the account to `limit`. Returns true if the switch ends the open billing period (rule 17 of
+    /// Switches the account to `limit` and `plan`. Returns true if the switch ends the open billing period (rule 17 of
     /// `counting.md`).
-    pub(super) fn adopt(&mut self, limit: &Limit) -> bool {
+    pub(super) fn adopt(&mut self, limit: &Limit, plan: Option<&'static str>) -> bool {
         let now_ms = self.now_ms;
         let is_same = *limit == self.limit || self.has_period_of(limit);
-        self.limit = limit.clone();
+        (self.limit, self.plan) = (limit.clone(), plan);
         let has_ended = self.current().is_some_and(|period| {
             let new = if is_same { period.range_ms.clone() } else { find_period(limit, now_ms) };
             let continues = new.contains(&period.range_ms.start) && new.end == period.range_ms.end;
             if continues || period.range_ms.start == now_ms {
                 period.is_exhausted &= period.allowance == limit.requests;
-                (period.range_ms.end, period.allowance) = (new.end, limit.requests);
+                period.range_ms.end = new.end;
+                (period.allowance, period.plan) = (limit.requests, plan);
             } else {
                 (period.range_ms.end, period.has_ended) = (now_ms, true);
             }
@@ -136,6 +138,17 @@ impl Account {
         });
         self.check_low_balance();
         has_ended
+    }
+
+    /// Gives the open billing period the allowance and the plan that apply now, in case it is about to end (rule 16 of
+    /// `counting.md`).
+    pub(super) fn update_open_period(&mut self, limit: &Limit, plan: Option<&'static str>) {
+        if self.has_period_of(limit)
+            && let Some(period) = self.current()
+        {
+            period.is_exhausted &= period.allowance == limit.requests;
+            (period.allowance, period.plan) = (limit.requests, plan);
+        }
     }
 
     /// Records an alert for each low-balance threshold that has been crossed (rule 22 of `counting.md`).
@@ -167,12 +180,18 @@ impl Account {
     }
 
     /// Advances the time to `now_ms`. Returns true if credits have expired or a billing period has ended.
-    pub(super) fn wait_until(&mut self, now_ms: u64, limit: &Limit) -> bool {
+    pub(super) fn wait_until(
+        &mut self,
+        now_ms: u64,
+        limit: &Limit,
+        plan: Option<&'static str>,
+    ) -> bool {
         let mut has_changed = false;
         for at in self.order_grants() {
             let Grant { balance, expires_ms, .. } = self.grants[at];
             if balance > 0 && expires_ms <= now_ms {
                 (self.grants[at].balance, has_changed) = (0, true);
+                self.grants[at].expired += balance;
                 self.record(expires_ms - 1, "expired", balance);
             }
         }
@@ -181,6 +200,7 @@ impl Account {
                 (self.periods[at].has_ended, has_changed) = (true, true);
                 if self.has_period_of(limit) {
                     self.periods[at].allowance = limit.requests;
+                    self.periods[at].plan = plan;
                 }
             }
         }
@@ -188,15 +208,18 @@ impl Account {
         has_changed
     }
 
-    /// Returns the indexes of the grants in spending order: by expiry, and then by age.
+    /// Returns the indexes of the grants in spending order: by expiry, then by age, and then by id.
     fn order_grants(&self) -> Vec<usize> {
         let mut grants = Vec::from_iter(0..self.grants.len());
-        grants.sort_by_key(|at| self.grants[*at].expires_ms);
+        grants.sort_by_key(|at| {
+            let Grant { expires_ms, created_ms, id, .. } = self.grants[*at];
+            (expires_ms, created_ms, id.to_string())
+        });
         grants
     }
 
     pub(super) fn balance(&self) -> u64 {
-        self.returned + self.grants.iter().map(|grant| grant.balance).sum::<u64>()
+        self.grants.iter().map(|grant| grant.balance).sum()
     }
 
     /// Returns true if any credits expire by this time.
@@ -204,7 +227,7 @@ impl Account {
         self.grants.iter().any(|grant| grant.balance > 0 && grant.expires_ms <= at_ms)
     }
 
-    fn held(&self) -> u64 {
+    pub(super) fn held(&self) -> u64 {
         self.holds.values().sum()
     }
 
@@ -228,14 +251,22 @@ impl Account {
         self.holds.remove(&number);
     }
 
-    /// Bills usage at `at_ms`, one unit at a time (rule 15 of `counting.md`).
-    pub(super) fn bill(&mut self, at_ms: u64, cost: u64) {
+    /// Bills usage at `at_ms`, one unit at a time (rule 15 of `counting.md`). Up to `expired_max` credits that have
+    /// expired since then may pay for it.
+    pub(super) fn bill(&mut self, at_ms: u64, cost: u64, mut expired_max: u64) {
         for _ in 0..cost {
             let period = self.open(at_ms);
             if period.paid.allowance < period.allowance {
                 period.paid.allowance += 1;
-            } else if self.use_credit() {
-                self.open(at_ms).paid.credits += 1;
+            } else if expired_max > 0
+                && let Some(payer) = self.find_expired_credit(at_ms)
+            {
+                expired_max -= 1;
+                self.record(self.now_ms, "returned", 1);
+                self.use_credit(at_ms, payer);
+            } else if let Some(payer) = self.find_valid_credit() {
+                self.grants[payer].balance -= 1;
+                self.use_credit(at_ms, payer);
             } else {
                 self.open(at_ms).paid.overage += 1;
             }
@@ -245,28 +276,38 @@ impl Account {
 
     pub(super) fn bill_late(&mut self, at_ms: u64, cost: u64) {
         self.remove_unused_periods();
-        self.bill(at_ms, cost);
+        self.bill(at_ms, cost, 0);
     }
 
-    /// Spends one credit. Returns false if none is left.
-    fn use_credit(&mut self) -> bool {
-        match self.order_grants().into_iter().find(|at| self.grants[*at].balance > 0) {
-            Some(at) if self.grants[at].expires_ms < u64::MAX || self.returned == 0 => {
-                self.grants[at].balance -= 1;
-            }
-            _ if self.returned > 0 => self.returned -= 1,
-            _ => return false,
-        }
+    /// Returns the index of the first grant with a balance.
+    fn find_valid_credit(&self) -> Option<usize> {
+        self.order_grants().into_iter().find(|at| self.grants[*at].balance > 0)
+    }
+
+    /// Returns the index of the first grant with unused credits that expired after `since_ms`, and less than a day ago.
+    fn find_expired_credit(&self, since_ms: u64) -> Option<usize> {
+        self.order_grants().into_iter().find(|at| {
+            let Grant { amount, used, expires_ms, .. } = self.grants[*at];
+            let has_expired = since_ms < expires_ms && expires_ms <= self.now_ms;
+            has_expired && self.now_ms < expires_ms + DAY_MS && used < amount
+        })
+    }
+
+    /// Records that the grant at index `payer` has paid one credit for usage at `at_ms`.
+    fn use_credit(&mut self, at_ms: u64, payer: usize) {
+        self.grants[payer].used += 1;
+        let period = self.open(at_ms);
+        period.paid.credits += 1;
+        period.payers.push(payer);
         self.record(self.now_ms, "used", 1);
-        true
     }
 
-    /// Refunds usage from the billing period that contains `at_ms`. Returns how much of the refund was allowance,
-    /// credits and overage (rule 19 of `counting.md`).
-    pub(super) fn refund(&mut self, at_ms: u64, amount: u64) -> Payment {
-        let mut refunded = Payment::default();
+    /// Refunds usage from the billing period that contains `at_ms`, one unit at a time (rule 19 of `counting.md`). The
+    /// scenarios are too short to reach the bounds of a refund.
+    pub(super) fn refund(&mut self, at_ms: u64, amount: u64) -> Returned {
+        let mut refunded = Returned::default();
         let Some(at) = self.find(at_ms) else { return refunded };
-        let paid = &mut self.periods[at].paid;
+        let Period { paid, payers, .. } = &mut self.periods[at];
         for _ in 0..amount {
             let (from, to) = match *paid {
                 Payment { overage: 1.., .. } => (&mut paid.overage, &mut refunded.overage),
@@ -276,18 +317,41 @@ impl Account {
             };
             (*from, *to) = (*from - 1, *to + 1);
         }
-        self.returned += refunded.credits;
-        self.record(at_ms, "refunded", refunded.total());
+        for _ in 0..refunded.credits {
+            let grant = &mut self.grants[payers.pop().unwrap()];
+            if grant.used > grant.amount {
+                refunded.revoked += 1;
+            } else if grant.expires_ms <= self.now_ms {
+                refunded.expired += 1;
+                grant.expired += 1;
+            } else {
+                grant.balance += 1;
+            }
+            grant.used -= 1;
+        }
+        let total = refunded.allowance + refunded.credits + refunded.overage;
+        self.record(at_ms, "refunded", total);
         self.record(self.now_ms, "returned", refunded.credits);
+        self.record(self.now_ms, "expired", refunded.expired);
+        self.record(self.now_ms, "revoked", refunded.revoked);
         if let Some(period) = self.current() {
-            period.is_exhausted &= refunded.total() == 0;
+            period.is_exhausted &= total == 0;
         }
         refunded
     }
 
     pub(super) fn grant(&mut self, id: u8, amount: u64, expires_ms: Option<u64>) {
         let expires_ms = expires_ms.unwrap_or(u64::MAX);
-        self.grants.push(Grant { id, original: amount, amount, balance: amount, expires_ms });
+        self.grants.push(Grant {
+            id,
+            original: amount,
+            amount,
+            balance: amount,
+            used: 0,
+            expired: 0,
+            created_ms: self.now_ms,
+            expires_ms,
+        });
         self.record(self.now_ms, "granted", amount);
         self.open(self.now_ms).is_exhausted = false;
     }
@@ -339,6 +403,8 @@ impl Account {
                 }
             }
             add("closing", balance);
+            add("paidByAllowance", period.paid.allowance.cast_signed());
+            add("paidByCredits", period.paid.credits.cast_signed());
             add("overage", period.paid.overage.cast_signed());
             figures.retain(|_, amount| *amount != 0);
             statements.push((period, figures));

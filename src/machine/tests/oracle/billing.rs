@@ -9,20 +9,26 @@ use proptest::sample::select;
 
 use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Limit, OnExpiry};
-use tallykeep_primitives::usage::{Action, Statement};
+use tallykeep_primitives::usage::{Action, Returned, Statement};
 
 use super::account::{Account, Figures};
 use super::history::History;
 use super::steps::{Request, start_ms};
 use super::terms::{Catalog, Change, PLANS, Terms, change, find_cost, find_rejection};
-use super::{Retry, build_check, decisions, verify_summary};
-use crate::tests::server::{HOUR_MS, Server, TYPE, TestResult, locate, parse_limits, run_cases};
+use super::{Retry, build_check, decisions, find_first_reason, verify_renewal, verify_summary};
+use crate::tests::server::{
+    DAY_MS, HOUR_MS, JOB_MS_MAX, Server, TYPE, TestResult, locate, parse_limits, run_cases,
+};
 use crate::*;
 
-/// How long a reservation can still be settled after it expires: five minutes (rule 12 of `counting.md`), plus ten
-/// seconds in case the tick that removes it is late.
-const GRACE_MS: u64 = 310_000;
+/// How long every reservation is kept after it has ended (rule 12 of `counting.md`).
+const KEPT_MS: u64 = 300_000;
+/// How long a reservation that was never renewed is kept after it expires. The ten seconds allow for a late tick.
+const GRACE_MS: u64 = KEPT_MS + 10_000;
+/// Scenarios of this length get no more long waits, so that grants and usage logs stay within their retention.
+const SCENARIO_MS_MAX: u64 = 250 * DAY_MS;
 
 #[test]
 fn billing_statements_equal_the_total_cost_of_allowed_requests() {
@@ -67,6 +73,18 @@ fn weekly_usage_does_not_carry_over_when_the_limit_becomes_daily() {
     verify_steps(1_824_897_600_000, "a=6/week,metered b=6/day,metered u=12/1h", steps).unwrap();
 }
 
+#[test]
+fn period_ended_by_a_new_billing_period_states_the_last_plan_even_without_a_request_under_it() {
+    let steps = vec![
+        Step::Request(Kind::Check, "2"),
+        Step::Terms(Change::SchedulePlan { plan: Some("pro"), after_ms: Some(1000) }),
+        Step::Wait { ms: HOUR_MS },
+        Step::Plan { name: "pro", changes: Some("a=30".to_owned()) },
+        Step::Anchor { ago_s: Some(0), zone: None, confirm: true },
+    ];
+    verify_steps(1_804_939_200_000, "a=3/month,metered b=3/day,metered u=12/1h", steps).unwrap();
+}
+
 /// Runs the steps, and compares each outcome and the final usage log with the oracle's predictions. Returns the number
 /// of operations sent.
 fn verify_steps(start_ms: u64, policy: &str, steps: Vec<Step>) -> TestResult<u64> {
@@ -85,11 +103,13 @@ enum Kind {
     Envoy(GatewayMode),
 }
 
-/// One action in a test case. Limits and costs are strings, so that a failing case is readable.
+/// One action in a test case. Limits and costs are strings, so that a failing case is readable. `Age` waits until
+/// the newest reservation has the given age.
 #[derive(Clone, Debug)]
 enum Step {
     Wait { ms: u64 },
     Request(Kind, &'static str),
+    Age { age_ms: u64 },
     Settle { back: usize, settlement: Settlement },
     Refund { amount: &'static str, ago_ms: Option<u64>, is_billed: bool },
     Reset { limit: Option<&'static str> },
@@ -124,9 +144,58 @@ fn scenario() -> impl Strategy<Value = (String, Vec<Step>)> {
             changes.extend((!changes_periods).then_some("a=alert-remaining=2"));
             let limit = select(changes).prop_map(str::to_owned).boxed();
             let policy = policy.boxed();
-            (policy.clone(), vec(step(policy, limit, changes_periods).no_shrink(), 1..100))
+            let step = step(policy.clone(), limit, changes_periods).boxed();
+            let steps = prop_oneof![12 => vec(step.clone(), 1), 1 => job(step)];
+            (policy, vec(steps.no_shrink(), 1..70).prop_map(|steps| steps.concat()))
         },
     )
+}
+
+fn span_ms() -> impl Strategy<Value = u64> {
+    select(&[1, 1000, 60_000, GRACE_MS, HOUR_MS, 6 * HOUR_MS, 12 * HOUR_MS, DAY_MS][..])
+}
+
+fn cost() -> impl Strategy<Value = &'static str> {
+    select(
+        &["0", "1", "2", "5", "a=0", "a=1", "a=3", "a=8", "b=2", "a=2,b=0", "a=4,u=6", "u=2"][..],
+    )
+}
+
+fn commit() -> impl Strategy<Value = Settlement> {
+    let cost = prop::option::weighted(0.7, cost().prop_map(|cost| cost.parse().unwrap()));
+    (cost, prop::bool::weighted(0.3))
+        .prop_map(|(cost, is_failed)| Settlement::Commit { cost, is_failed })
+}
+
+/// Generates a job that credits may pay for, from the grant to the refund, with some `other` steps in between.
+/// Independent steps would rarely form this sequence.
+fn job(other: BoxedStrategy<Step>) -> impl Strategy<Value = Vec<Step>> {
+    let grant = (0..40u8, prop::option::weighted(0.7, span_ms()), select(&[0, 1, 5][..]));
+    let reserve =
+        (select(&["5", "a=3", "a=8", "a=4,u=6"][..]), select(&[HOUR_MS, DAY_MS, DAY_MS][..]));
+    let age_ms = prop_oneof![
+        4 => span_ms(),
+        1 => select(&[DAY_MS + 1, DAY_MS + HOUR_MS][..]),
+        1 => select(&[20 * DAY_MS, JOB_MS_MAX - 1, JOB_MS_MAX, JOB_MS_MAX + 1][..]),
+    ];
+    let parts = (grant, reserve, age_ms, commit(), cost(), vec(other, 0..3), 0..6u8);
+    parts.prop_map(|(grant, (estimate, ttl_ms), age_ms, settlement, refund, others, variant)| {
+        let (id, duration_ms, amount) = grant;
+        let mut steps = vec![
+            Step::Grant { id, limit: "a", amount: 9, duration_ms },
+            Step::Request(Kind::Reserve { ttl_ms, on_expiry: OnExpiry::Release }, estimate),
+            Step::Age { age_ms: age_ms / 2 },
+            Step::Settle { back: 0, settlement: Settlement::Extend { ttl_ms: None } },
+        ];
+        steps.extend(others);
+        steps.push(Step::Age { age_ms });
+        steps.extend((variant == 0).then_some(Step::Revoke { id, amount }));
+        steps.push(Step::Settle { back: 0, settlement });
+        steps.extend((variant == 1).then_some(Step::Revoke { id, amount }));
+        let ago_ms = Some(age_ms.min(JOB_MS_MAX));
+        steps.push(Step::Refund { amount: refund, ago_ms, is_billed: true });
+        steps
+    })
 }
 
 fn step(
@@ -134,14 +203,6 @@ fn step(
     limit: BoxedStrategy<String>,
     changes_periods: bool,
 ) -> impl Strategy<Value = Step> {
-    let span_ms = || {
-        select(&[1, 1000, 60_000, GRACE_MS, HOUR_MS, 6 * HOUR_MS, 12 * HOUR_MS, 24 * HOUR_MS][..])
-    };
-    let cost = || {
-        select(
-            &["0", "1", "2", "5", "a=0", "a=1", "a=3", "a=8", "b=2", "a=2,b=0", "a=4,u=6", "u=2"][..],
-        )
-    };
     let kind = prop_oneof![
         6 => Just(Kind::Check),
         2 => Just(Kind::Charge),
@@ -150,11 +211,7 @@ fn step(
             .prop_map(|(ttl_ms, on_expiry)| Kind::Reserve { ttl_ms, on_expiry }),
         4 => select(&[GatewayMode::Check, GatewayMode::StatedCost, GatewayMode::Report][..]).prop_map(Kind::Envoy),
     ];
-    let settlement = prop_oneof![
-        4 => prop::option::weighted(0.8, cost().prop_map(|cost| cost.parse().unwrap()))
-            .prop_map(|cost| Settlement::Commit { cost }),
-        1 => Just(Settlement::Release),
-    ];
+    let settlement = prop_oneof![4 => commit(), 1 => Just(Settlement::Release), 1 => Just(Settlement::Extend { ttl_ms: None })];
     let plan = prop::option::weighted(0.9, vec(limit.clone(), 0..4).prop_map(|all| all.join(" ")));
     let name = || select(&["a", "a", "a", "b", "u"][..]);
     let anchor = (
@@ -187,22 +244,62 @@ fn step(
 struct KnownReservation {
     id: [u8; 16],
     created_ms: u64,
+    ttl_ms: u64,
     on_expiry: OnExpiry,
-    /// The reservation's next deadline: first its expiry, then the end of its grace period. `None` if the reservation
-    /// is settled or both deadlines have passed.
+    /// The reservation's next deadline: first its expiry, then its removal. `None` if the reservation is settled or
+    /// both deadlines have passed.
     due_ms: Option<u64>,
     is_expired: bool,
+    /// Whether a renewal has moved the expiry.
+    is_renewed: bool,
+    /// The commit or release that settled the reservation, and its time.
+    settled: Option<(Settlement, u64)>,
+    /// The reserved cost, as the request stated it.
+    estimate: Cost,
     costs: Vec<(Limit, u64)>,
     /// The cost that is reserved in the unmetered limit.
     held: u64,
 }
 
+impl KnownReservation {
+    /// Returns when the reservation is removed if it expires at `now_ms` (rule 12 of `counting.md`).
+    fn find_removal_ms(&self, now_ms: u64) -> u64 {
+        let is_metered = self.costs.iter().any(|(limit, _)| limit.metered);
+        if is_metered && self.on_expiry == OnExpiry::Release {
+            return (self.created_ms + JOB_MS_MAX + 1).max(now_ms + KEPT_MS);
+        }
+        now_ms + if self.is_renewed { KEPT_MS } else { GRACE_MS }
+    }
+
+    /// Returns why `settlement` must be rejected while the reservation is unsettled (rule 13 of `counting.md`).
+    fn find_rejection(&self, settlement: &Settlement) -> Option<Rejection> {
+        // Every reservation includes the unmetered limit.
+        let is_reserved = |name: &String| {
+            name == "u" || self.costs.iter().any(|(limit, _)| limit.key() == **name)
+        };
+        let metered = self.costs.iter().filter(|(limit, _)| limit.metered);
+        let are_different = metered.map(|(_, cost)| cost).collect::<BTreeSet<_>>().len() > 1;
+        match settlement {
+            _ if self.due_ms.is_none() => Some(Rejection::UnknownReservation),
+            Settlement::Extend { .. } => self.is_expired.then_some(Rejection::ReservationExpired),
+            Settlement::Commit { cost: Some(cost), .. } => match cost.by_name.is_empty() {
+                true => (cost.requests > 0 && are_different).then_some(Rejection::AmbiguousCost),
+                false => (!cost.by_name.keys().all(is_reserved)).then_some(Rejection::UnknownLimit),
+            },
+            _ => None,
+        }
+    }
+}
+
 struct Oracle {
+    start_ms: u64,
     server: Server,
     catalog: Catalog,
     accounts: BTreeMap<String, Account>,
     unmetered: History,
     reservations: Vec<KnownReservation>,
+    /// The limit and the amounts of each expected `refund` entry in the usage log.
+    refunds: Vec<(String, Returned)>,
 }
 
 impl Oracle {
@@ -219,8 +316,8 @@ impl Oracle {
             .map(|limit| (limit.name.clone().unwrap(), Account::new(limit, start_ms)))
             .collect();
         let unmetered = History::new(&limits[2]);
-        let reservations = Vec::new();
-        Ok(Self { server, catalog, accounts, unmetered, reservations })
+        let (reservations, refunds) = Default::default();
+        Ok(Self { start_ms, server, catalog, accounts, unmetered, reservations, refunds })
     }
 
     fn terms(&self) -> Terms {
@@ -229,16 +326,17 @@ impl Oracle {
 
     /// Applies the customer's current plan and overrides to the account of the limit `name`, and returns the account.
     fn account(&mut self, name: &str) -> &mut Account {
-        let limit = self.terms().limits.into_iter().find(|limit| limit.key() == name).unwrap();
+        let Terms { limits, plan, .. } = self.terms();
+        let limit = limits.into_iter().find(|limit| limit.key() == name).unwrap();
         let account = self.accounts.get_mut(name).unwrap();
-        account.adopt(&limit);
+        account.adopt(&limit, plan);
         account
     }
 
     /// Returns the account as it would be after adopting `limit`, without changing the original.
     fn preview(&self, limit: &Limit) -> Account {
         let mut account = self.accounts[&*limit.key()].clone();
-        account.adopt(limit);
+        account.adopt(limit, self.terms().plan);
         account
     }
 
@@ -252,6 +350,13 @@ impl Oracle {
         match step {
             Step::Wait { ms } => self.wait_until(now_ms + ms),
             Step::Request(kind, cost) => self.request(kind, cost.parse().unwrap())?,
+            Step::Age { age_ms } => {
+                if let Some(newest) = self.reservations.last()
+                    && now_ms < self.start_ms + SCENARIO_MS_MAX
+                {
+                    self.wait_until(newest.created_ms + age_ms);
+                }
+            }
             Step::Settle { back, settlement } => self.settle(back, settlement)?,
             Step::Refund { amount, ago_ms, is_billed } => {
                 let amount = amount.parse::<Cost>().unwrap().zero_unnamed_limits();
@@ -295,13 +400,17 @@ impl Oracle {
     }
 
     fn change_terms(&mut self, change: Change) -> TestResult {
+        let before = self.terms();
         let ends_period = |terms: &Terms| {
             self.accounts
                 .values()
                 .zip(&terms.limits)
-                .any(|(account, limit)| account.clone().adopt(limit))
+                .any(|(account, limit)| account.clone().adopt(limit, terms.plan))
         };
         if self.catalog.change(&mut self.server, 0, change, ends_period)? {
+            for (account, limit) in self.accounts.values_mut().zip(&before.limits) {
+                account.update_open_period(limit, before.plan);
+            }
             self.account("a");
             self.account("b");
         }
@@ -318,6 +427,9 @@ impl Oracle {
                 (Some(amount), true) if is_billed => {
                     let payment =
                         self.account(&limit.key()).refund(at_ms.unwrap_or(now_ms), amount);
+                    if payment != Returned::default() {
+                        self.refunds.push((limit.key().into_owned(), payment));
+                    }
                     returned.insert(limit.key().into_owned(), payment);
                 }
                 _ => {}
@@ -387,7 +499,10 @@ impl Oracle {
             prop_assert_eq!(grant.removed, removed);
         }
         let after = self.accounts[&name].grants[at];
-        prop_assert_eq!((grant.amount, grant.balance), (after.amount, after.balance));
+        prop_assert_eq!(
+            (grant.amount, grant.balance, grant.used),
+            (after.amount, after.balance, after.used)
+        );
         Ok(())
     }
 
@@ -401,7 +516,7 @@ impl Oracle {
             let before = self.terms();
             let mut has_changed = false;
             for (account, limit) in self.accounts.values_mut().zip(&before.limits) {
-                has_changed |= account.wait_until(now_ms, limit);
+                has_changed |= account.wait_until(now_ms, limit, before.plan);
             }
             self.catalog.wait_until(now_ms);
             let after = self.terms();
@@ -409,20 +524,23 @@ impl Oracle {
                 // Adopt the new limit now only if it keeps the account's billing period. A different billing period
                 // takes effect with the customer's next request (rule 17 of `counting.md`).
                 if has_changed && account.has_period_of(limit) {
-                    account.adopt(limit);
+                    account.adopt(limit, after.plan);
                 }
                 account.finish_operation();
             }
-            for number in 0..self.reservations.len() {
+            // Reservations that are due at the same time are billed in the order of their ids.
+            let mut numbers = Vec::from_iter(0..self.reservations.len());
+            numbers.sort_by_key(|number| self.reservations[*number].id);
+            for number in numbers {
                 let reservation = &mut self.reservations[number];
                 if reservation.due_ms != Some(now_ms) {
                     continue;
                 }
                 let is_final = std::mem::replace(&mut reservation.is_expired, true);
-                reservation.due_ms = (!is_final).then_some(now_ms + GRACE_MS);
+                reservation.due_ms = (!is_final).then(|| reservation.find_removal_ms(now_ms));
                 match (reservation.on_expiry, is_final) {
-                    (OnExpiry::Release, false) => self.bill(number, Some(&Cost::new(0))),
-                    (OnExpiry::Charge, true) => self.bill(number, None),
+                    (OnExpiry::Release, false) => self.bill(number, Some(&Cost::new(0)), false),
+                    (OnExpiry::Charge, true) => self.bill(number, None, false),
                     _ => {}
                 }
                 self.accounts.values_mut().for_each(Account::finish_operation);
@@ -455,17 +573,20 @@ impl Oracle {
             return Err(TestCaseError::fail(format!("{outcome:?}")));
         };
 
-        let is_full = |(limit, cost): &&(Limit, u64)| {
-            let is_exhausted = matches!((kind, cost), (Kind::Envoy(_), 0))
-                && limit.metered
-                && self.preview(limit).is_exhausted();
-            !is_charge && (is_exhausted || self.remaining(limit) < (*cost).max(1))
-        };
-        let full = Vec::from_iter(consulted.iter().filter(is_full).map(|(limit, _)| limit));
+        let mut full = Vec::from_iter(
+            consulted.iter().map(|(limit, cost)| (limit, self.find_reason(kind, limit, *cost))),
+        );
+        full.retain(|(_, reason)| reason.is_some() && !is_charge);
         let is_blocked = terms.blocked_until_ms.is_some() && !is_charge;
-        let is_admitted = !is_blocked && full.iter().all(|limit| limit.soft);
-        let would_deny = is_admitted && full.iter().any(|limit| !limit.metered);
+        let enforced = full.iter().filter(|(limit, _)| !limit.soft);
+        let reason = match is_blocked {
+            true => Some(DenialReason::Blocked),
+            false => find_first_reason(enforced.map(|(_, reason)| *reason)),
+        };
+        let is_admitted = reason.is_none();
+        let would_deny = is_admitted && full.iter().any(|(limit, _)| !limit.metered);
         prop_assert_eq!(decision.limit_decision.allowed, is_admitted, "{:?}", decision);
+        prop_assert_eq!(decision.limit_decision.reason, reason, "{:?}", decision);
         // If Envoy states a cost, unmetered limits count that cost even when the request is denied (rule 23 of
         // `counting.md`).
         let is_stated = matches!(kind, Kind::Envoy(GatewayMode::StatedCost | GatewayMode::Report));
@@ -504,7 +625,7 @@ impl Oracle {
                 (Kind::Late { ago_ms }, true) => {
                     self.account(&name).bill_late(now_ms - ago_ms, cost)
                 }
-                (_, true) if is_billed => self.account(&name).bill(now_ms, cost),
+                (_, true) if is_billed => self.account(&name).bill(now_ms, cost, 0),
                 (_, true) => self.account(&name).deny(cost),
                 (Kind::Reserve { .. }, false) => {
                     self.unmetered.add(now_ms, cost.into(), Some(number))
@@ -513,7 +634,7 @@ impl Oracle {
             }
         }
         if let (
-            Kind::Reserve { on_expiry, .. },
+            Kind::Reserve { ttl_ms, on_expiry },
             Outcome::CheckedAll { reservation: Some(new), .. },
         ) = (kind, &outcome)
         {
@@ -525,33 +646,78 @@ impl Oracle {
                 on_expiry,
                 due_ms,
                 created_ms: now_ms,
+                ttl_ms,
                 is_expired: false,
+                is_renewed: false,
+                settled: None,
+                estimate: cost,
                 costs,
                 held,
             });
         }
 
-        // For backdated usage and denied Envoy requests, the documentation specifies only `allowed`, so do not verify
-        // the other fields.
-        if matches!((kind, is_admitted), (Kind::Late { .. }, _) | (Kind::Envoy(_), false)) {
+        // Envoy is told nothing else about a denial.
+        if matches!(kind, Kind::Envoy(_)) && !is_admitted {
             return Ok(());
         }
         verify_summary(decision)?;
         prop_assert_eq!(decision.would_deny, would_deny);
-        let comparable = if is_blocked || is_overridden { &[] } else { &consulted[..] };
-        for (limit, _) in comparable {
-            let named = decision.limits.iter().find(|(name, _)| *name == limit.name);
-            let reported = named.map_or(decision.limit_decision, |(_, decision)| *decision);
+        if !is_overridden {
+            let takes_part = |limit: &Limit| {
+                let is_too_late = matches!(kind, Kind::Late { .. }) && !limit.metered;
+                !is_blocked && !is_too_late && consulted.iter().any(|(other, _)| other == limit)
+            };
+            let (deciding, skipped): (Vec<_>, Vec<_>) =
+                terms.limits.into_iter().partition(takes_part);
+            self.verify_limits(&decision.limits, &deciding)?;
+            self.verify_limits(&decision.skipped, &skipped)?;
+            prop_assert!(
+                decision.skipped.iter().all(|(_, limit)| limit.allowed && limit.reason.is_none())
+            );
+        }
+        if is_admitted { Ok(()) } else { self.verify_retry_time(&operation, &consulted, decision) }
+    }
+
+    /// Returns why `limit` would deny `cost` if it were enforced, or `None` if it has room.
+    fn find_reason(&self, kind: Kind, limit: &Limit, cost: u64) -> Option<DenialReason> {
+        let needed = cost.max(1);
+        if !limit.metered {
+            return (self.remaining(limit) < needed).then_some(DenialReason::RateLimited);
+        }
+        let account = self.preview(limit);
+        let is_exhausted = matches!((kind, cost), (Kind::Envoy(_), 0)) && account.is_exhausted();
+        if is_exhausted || account.remaining() < needed {
+            return Some(DenialReason::InsufficientCredits);
+        }
+        (account.available() < needed).then_some(DenialReason::OpenReservations)
+    }
+
+    /// Verifies that `listed` contains exactly `limits`, each with its state after the request.
+    fn verify_limits(
+        &self,
+        listed: &[(Option<String>, LimitDecision)],
+        limits: &[Limit],
+    ) -> TestResult {
+        prop_assert_eq!(listed.len(), limits.len(), "{:?}", listed);
+        for limit in limits {
+            let reported = listed.iter().find(|(name, _)| *name == limit.name);
+            let account = limit.metered.then(|| self.preview(limit));
             let remaining = self.remaining(limit);
-            let balance = limit.period.map(|_| self.preview(limit).balance().min(remaining));
+            let balance =
+                limit.period.and(account.as_ref()).map(|account| account.balance().min(remaining));
             prop_assert_eq!(
-                (reported.remaining, reported.balance, reported.is_soft),
-                (remaining, balance, limit.soft),
+                reported.map(|(_, state)| (
+                    state.remaining,
+                    state.balance,
+                    state.held,
+                    state.is_soft
+                )),
+                Some((remaining, balance, account.as_ref().map(Account::held), limit.soft)),
                 "{}",
                 limit
             );
         }
-        if is_admitted { Ok(()) } else { self.verify_retry_time(&operation, &consulted, decision) }
+        Ok(())
     }
 
     /// Verifies that a denied request succeeds at the retry time given in `denial`. The retry runs with all
@@ -621,45 +787,49 @@ impl Oracle {
     fn settle(&mut self, back: usize, settlement: Settlement) -> TestResult {
         let Some(number) = self.reservations.len().checked_sub(back + 1) else { return Ok(()) };
         let reservation = &mut self.reservations[number];
-        let cost = if let Settlement::Commit { cost } = &settlement {
-            cost.clone()
-        } else {
-            Some(Cost::new(0))
-        };
-        let outcome = self.server.settle(reservation.id, settlement, None);
-        if reservation.due_ms.is_none() {
+        let now_ms = self.server.now_ms;
+        let outcome = self.server.settle(reservation.id, settlement.clone(), None);
+        let rejection = find_rejection(&outcome);
+        if let Some((first, at_ms)) = &reservation.settled {
+            // A settled reservation is kept for five to ten minutes, and accepts only a repeat.
+            if rejection == Some(Rejection::UnknownReservation) {
+                prop_assert!(now_ms >= at_ms + KEPT_MS, "removed too early");
+            } else {
+                prop_assert!(now_ms < at_ms + KEPT_MS + GRACE_MS, "kept too long");
+                let conflict = (settlement != *first).then_some(Rejection::ReservationSettled);
+                prop_assert_eq!(rejection, conflict);
+            }
             return Ok(());
         }
-        // Every reservation includes the unmetered limit.
-        let is_reserved = |name: &String| {
-            name == "u" || reservation.costs.iter().any(|(limit, _)| limit.key() == **name)
+        prop_assert_eq!(rejection, reservation.find_rejection(&settlement));
+        let Outcome::Settled(status) = outcome else { return Ok(()) };
+        let (cost, is_failed) = match settlement.clone() {
+            Settlement::Commit { cost, is_failed } => (cost, is_failed),
+            Settlement::Release => (Some(Cost::new(0)), false),
+            Settlement::Extend { .. } => {
+                let before_ms = reservation.due_ms.replace(status.expires_ms).unwrap();
+                reservation.is_renewed |= status.expires_ms != before_ms;
+                return verify_renewal(now_ms, reservation.ttl_ms, before_ms, status.expires_ms);
+            }
         };
-        let metered = reservation.costs.iter().filter(|(limit, _)| limit.metered);
-        let are_different = metered.map(|(_, cost)| cost).collect::<BTreeSet<_>>().len() > 1;
-        // A commit with per-limit costs is rejected if it names a limit that was not reserved. A commit with a single
-        // cost is rejected as ambiguous if the metered limits reserved different costs (rule 13 of `counting.md`).
-        let rejection = cost.as_ref().and_then(|cost| match cost.by_name.is_empty() {
-            true => (cost.requests > 0 && are_different).then_some(Rejection::AmbiguousCost),
-            false => (!cost.by_name.keys().all(is_reserved)).then_some(Rejection::UnknownLimit),
-        });
-        prop_assert_eq!(find_rejection(&outcome), rejection);
-        if rejection.is_none() {
-            reservation.due_ms = None;
-            self.bill(number, cost.as_ref());
-        }
+        (reservation.due_ms, reservation.settled) = (None, Some((settlement, now_ms)));
+        self.bill(number, cost.as_ref(), is_failed);
         Ok(())
     }
 
     /// Applies the actual cost of a reservation (rules 13 and 14 of `counting.md`).
-    fn bill(&mut self, number: usize, cost: Option<&Cost>) {
+    fn bill(&mut self, number: usize, cost: Option<&Cost>, is_failed: bool) {
         let now_ms = self.server.now_ms;
-        let KnownReservation { created_ms, held, ref costs, .. } = self.reservations[number];
+        let KnownReservation { created_ms, is_expired, held, ref costs, .. } =
+            self.reservations[number];
         for (limit, reserved) in costs.clone() {
-            let cost = cost.and_then(|cost| find_cost(cost, &limit)).unwrap_or(reserved);
+            let is_named = self.reservations[number].estimate.by_name.contains_key(&*limit.key());
+            let default = if is_failed && is_named { 0 } else { reserved };
+            let cost = cost.and_then(|cost| find_cost(cost, &limit)).unwrap_or(default);
             if limit.metered {
                 let account = self.account(&limit.key());
                 account.release(number);
-                account.bill(created_ms, cost);
+                account.bill(created_ms, cost, if is_expired { 0 } else { reserved });
             } else {
                 self.reservations[number].held -=
                     self.unmetered.settle(now_ms, number, cost).max.cast_unsigned();
@@ -670,29 +840,46 @@ impl Oracle {
 
     fn verify_usage_log(&mut self) -> TestResult {
         self.wait_until(self.server.now_ms + 48 * HOUR_MS);
+        // Read these entries now, because they may expire before a yearly period ends.
+        let earlier = self.server.read_new_usage();
         let ends = self
             .accounts
             .values()
             .flat_map(Account::build_statements)
             .map(|(period, _)| period.range_ms.end);
         self.wait_until(ends.fold(self.server.now_ms, u64::max) + HOUR_MS);
-        let mut logged = BTreeMap::<_, (u64, Figures)>::new();
+        let mut logged = BTreeMap::<_, (u64, Option<String>, Figures)>::new();
         let mut alerts = BTreeMap::<_, Vec<_>>::new();
-        for action in self.server.read_new_usage() {
+        let mut expired = BTreeMap::<_, u64>::new();
+        let mut refunds = Vec::new();
+        for action in earlier.into_iter().chain(self.server.read_new_usage()) {
             let is_correction = matches!(action, Action::Correction(_));
             match action {
                 Action::Statement(statement) | Action::Correction(statement) => {
                     let key = (statement.limit.clone(), statement.start_time, statement.end_time);
                     prop_assert_eq!(is_correction, logged.contains_key(&key), "{:?}", statement);
-                    let (_, sums) =
-                        logged.entry(key).or_insert((statement.allowance, Figures::new()));
+                    let first = (statement.allowance, statement.plan.clone(), Figures::new());
+                    let (allowance, plan, sums) = logged.entry(key).or_insert(first);
+                    prop_assert_eq!((*allowance, &*plan), (statement.allowance, &statement.plan));
+                    let paid = statement.paid_by_allowance + statement.paid_by_credits;
+                    prop_assert_eq!(statement.total, paid + statement.overage, "{:?}", statement);
                     add_figures(sums, statement);
                 }
                 Action::LowBalance { limit, threshold, remaining } => {
                     alerts.entry(limit).or_default().push((threshold, remaining));
                 }
+                Action::Expiry { grant, amount } => {
+                    prop_assert!(amount > 0, "nothing has expired of {grant:?}");
+                    *expired.entry(grant.id).or_default() += amount;
+                }
+                Action::Refund { limit, returned, .. } => refunds.push((limit, returned)),
                 _ => {}
             }
+        }
+        prop_assert_eq!(&refunds, &self.refunds);
+        for grant in self.accounts.values().flat_map(|account| &account.grants) {
+            let logged = expired.remove(&grant.id.to_string()).unwrap_or(0);
+            prop_assert_eq!(logged, grant.expired, "the expiry entries of {:?}", grant);
         }
         for (name, account) in &self.accounts {
             let alerts = alerts.remove(name).unwrap_or_default();
@@ -701,13 +888,13 @@ impl Oracle {
                 let key = (name.clone(), period.range_ms.start, period.range_ms.end);
                 let found = logged.remove(&key);
                 if period.is_late
-                    && found.as_ref().is_some_and(|(_, all)| !all.contains_key("opening"))
+                    && found.as_ref().is_some_and(|(.., all)| !all.contains_key("opening"))
                 {
                     figures.retain(|name, _| name != "opening" && name != "closing");
                 }
                 prop_assert_eq!(
                     found,
-                    Some((period.allowance, figures)),
+                    Some((period.allowance, period.plan.map(str::to_owned), figures)),
                     "{:?}, besides {:?}",
                     key,
                     logged.keys()
@@ -723,8 +910,14 @@ fn add_figures(figures: &mut Figures, statement: Statement) {
     let Statement { admitted, refunded, total, overage, days, credits, .. } = statement;
     let admitted = admitted.cast_signed();
     let refunded = refunded.cast_signed();
-    let sums =
-        [("admitted", admitted), ("refunded", refunded), ("total", total), ("overage", overage)];
+    let sums = [
+        ("admitted", admitted),
+        ("refunded", refunded),
+        ("total", total),
+        ("paidByAllowance", statement.paid_by_allowance),
+        ("paidByCredits", statement.paid_by_credits),
+        ("overage", overage),
+    ];
     let credits = serde_json::to_value(credits.unwrap_or_default()).unwrap();
     let credits: Figures = serde_json::from_value(credits).unwrap();
     let sums = sums.into_iter().map(|(name, amount)| (name.to_owned(), amount));

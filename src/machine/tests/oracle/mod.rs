@@ -8,6 +8,8 @@
 //!   count.
 //! - A denied request is admitted at its retry time if all open reservations are released, and not before. Without a
 //!   retry time, it stays denied. Both are tested on a copy of the state machine.
+//! - A denial names its reason.
+//! - A renewal restarts the original ttl, and never shortens a reservation.
 //! - A retried reservation is never reported as active after it has ended.
 //!
 //! [`billing`] covers metered limits, credits and statements.
@@ -27,6 +29,7 @@ use proptest::prelude::*;
 
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Algorithm, Limit, OnExpiry};
 
 use self::history::{Bounds, History};
@@ -77,7 +80,7 @@ fn token_bucket_regains_the_tokens_of_all_released_reservations() {
 
 #[test]
 fn committing_a_reservation_of_a_replaced_limit_does_not_count_against_the_new_limit() {
-    let commit = Settlement::Commit { cost: Some(Cost::new(2)) };
+    let commit = Settlement::Commit { cost: Some(Cost::new(2)), is_failed: false };
     verify_steps(vec![
         policy("100/1s"),
         reserve(1),
@@ -97,7 +100,10 @@ fn committing_an_old_reservation_after_a_reset_keeps_the_current_token_bucket_re
         reserve(1),
         policy("20/10s,token-bucket"),
         Step::Reset { identifier: 0 },
-        Step::Settle { back: 0, settlement: Settlement::Commit { cost: Some(Cost::new(6)) } },
+        Step::Settle {
+            back: 0,
+            settlement: Settlement::Commit { cost: Some(Cost::new(6)), is_failed: false },
+        },
         Step::Wait { ms: 501 },
         policy("21/10s,token-bucket"),
         Step::Check(request_with_cost(0)),
@@ -148,11 +154,22 @@ struct KnownReservation {
     id: [u8; 16],
     request: (IdempotencyKey, Operation),
     key_expires_ms: u64,
+    ttl_ms: u64,
     expires_ms: u64,
     on_expiry: OnExpiry,
     state: ReservationState,
-    /// For each identifier and limit: the reserved cost, and how much of it was returned on expiry.
-    holds: Vec<(u8, Limit, u64, Bounds)>,
+    holds: Vec<Hold>,
+}
+
+/// What a reservation has counted in one limit of one identifier.
+struct Hold {
+    identifier: u8,
+    limit: Limit,
+    reserved: u64,
+    /// Whether the cost of any check names the limit. As in a commit, a name refers to that limit of every identifier.
+    is_named: bool,
+    /// How much of the reserved cost was returned on expiry.
+    refunded: Bounds,
 }
 
 struct Oracle {
@@ -245,6 +262,14 @@ impl<'a> Retry<'a> {
     }
 }
 
+/// Returns the reason that a denial names if several limits deny the request.
+fn find_first_reason(reasons: impl Iterator<Item = Option<DenialReason>>) -> Option<DenialReason> {
+    let reasons = Vec::from_iter(reasons.flatten());
+    [DenialReason::InsufficientCredits, DenialReason::RateLimited, DenialReason::OpenReservations]
+        .into_iter()
+        .find(|reason| reasons.contains(reason))
+}
+
 /// Verifies that a decision's top-level fields, such as `allowed` and `remaining`, ignore soft limits (rule 4 of
 /// `counting.md`).
 fn verify_summary(decision: &Decision) -> TestResult {
@@ -253,13 +278,23 @@ fn verify_summary(decision: &Decision) -> TestResult {
         limits.iter().map(|(_, limit)| *limit).partition(|limit| limit.is_soft);
     prop_assert_eq!(*would_deny, top.allowed && soft.iter().any(|limit| !limit.allowed));
     prop_assert!(!top.is_soft);
+    prop_assert_eq!(top.allowed, top.reason.is_none());
     if !limits.is_empty() {
         prop_assert_eq!(top.allowed, enforced.iter().all(|limit| limit.allowed));
+        prop_assert_eq!(top.reason, find_first_reason(enforced.iter().map(|limit| limit.reason)));
         let min = enforced.iter().map(|limit| limit.remaining).min().unwrap_or(REQUESTS_MAX);
         prop_assert!(!top.allowed || top.remaining == min, "{decision:?}");
         let balances = enforced.iter().map(|limit| limit.balance);
         prop_assert!(balances.chain([None]).any(|balance| balance == top.balance), "{decision:?}");
     }
+    Ok(())
+}
+
+/// Verifies the expiry after a renewal at `now_ms`. The state machine may round a ttl up by an eighth.
+fn verify_renewal(now_ms: u64, ttl_ms: u64, before_ms: u64, after_ms: u64) -> TestResult {
+    let exact_ms = now_ms + ttl_ms;
+    let expected_ms = before_ms.max(exact_ms)..=before_ms.max(exact_ms + ttl_ms / 8);
+    prop_assert!(expected_ms.contains(&after_ms), "expires at {after_ms}, not in {expected_ms:?}");
     Ok(())
 }
 
@@ -352,7 +387,7 @@ impl Oracle {
         let are_several = due.len() > 1;
         for (number, reservation) in due {
             reservation.state = ReservationState::Expired;
-            for (identifier, limit, reserved, refunded) in &mut reservation.holds {
+            for Hold { identifier, limit, reserved, refunded, .. } in &mut reservation.holds {
                 let history =
                     self.histories[usize::from(*identifier)].get_mut(&History::count_key(limit));
                 let is_released =
@@ -376,8 +411,10 @@ impl Oracle {
             let is_charged = reservation.state == ReservationState::Expired
                 && reservation.on_expiry == OnExpiry::Charge;
             if is_charged && !self.server.has_reservation(&reservation.id) {
-                reservation.state = ReservationState::Committed { cost: None };
-                for (identifier, limit, reserved, _) in std::mem::take(&mut reservation.holds) {
+                reservation.state = ReservationState::Committed { cost: None, is_failed: false };
+                for Hold { identifier, limit, reserved, .. } in
+                    std::mem::take(&mut reservation.holds)
+                {
                     let history = self.histories[usize::from(identifier)]
                         .get_mut(&History::count_key(&limit));
                     if let Some(history) = history
@@ -392,7 +429,9 @@ impl Oracle {
 
     fn terms(&self, request: &Request) -> Option<Terms> {
         match &request.config {
-            Some(limits) => Some(Terms { limits: limits.to_vec(), blocked_until_ms: None }),
+            Some(limits) => {
+                Some(Terms { limits: limits.to_vec(), plan: None, blocked_until_ms: None })
+            }
             None => self.catalog.terms(request.identifier),
         }
     }
@@ -432,8 +471,9 @@ impl Oracle {
                 requests[..position].iter().any(|earlier| earlier.identifier == request.identifier);
             let terms = self.terms(request).expect("a policy");
             verify_summary(decision)?;
+            prop_assert!(decision.skipped.is_empty(), "no limit is metered: {decision:?}");
             if terms.blocked_until_ms.is_some() && !is_charge {
-                prop_assert!(!decision.limit_decision.allowed, "admitted while blocked");
+                prop_assert_eq!(decision.limit_decision.reason, Some(DenialReason::Blocked));
                 continue;
             }
             let changed_ms = self.catalog.changed_ms[usize::from(request.identifier)];
@@ -462,6 +502,11 @@ impl Oracle {
                 prop_assert_eq!(is_soft, limit.soft, "{}", limit);
                 prop_assert!(!allowed || fits(count.min), "admitted beyond {limit}");
                 prop_assert!(allowed || !fits(count.max), "denied while {limit} has capacity");
+                let reason = match is_concurrent(limit) && needed <= limit.capacity() {
+                    true => DenialReason::OpenReservations,
+                    false => DenialReason::RateLimited,
+                };
+                prop_assert_eq!(limit_decision.reason, (!allowed).then_some(reason), "{}", limit);
                 if limit.algorithm == Algorithm::FixedWindow {
                     prop_assert_eq!(
                         limit_decision.reset_ms,
@@ -472,7 +517,15 @@ impl Oracle {
                 }
                 if is_admitted && allowed && (reserve.is_some() || !is_concurrent(limit)) {
                     history.add(now_ms, cost.into(), reserve.map(|_| number));
-                    holds.push((request.identifier, limit.clone(), cost, Bounds::default()));
+                    holds.push(Hold {
+                        identifier: request.identifier,
+                        limit: limit.clone(),
+                        reserved: cost,
+                        is_named: requests
+                            .iter()
+                            .any(|any| any.cost.by_name.contains_key(&*limit.key())),
+                        refunded: Bounds::default(),
+                    });
                 }
                 let count = history.count(now_ms);
                 let left = (max - count.max).max(0)..=(max - count.min).max(0);
@@ -496,6 +549,7 @@ impl Oracle {
                 id,
                 request,
                 key_expires_ms: now_ms + kept_ms.min(KeySettings::default().retention_ms),
+                ttl_ms: reserve.ttl_ms,
                 expires_ms,
                 on_expiry,
                 state,
@@ -632,7 +686,7 @@ impl Oracle {
         let reservation = &mut self.reservations[number];
         let is_open =
             matches!(reservation.state, ReservationState::Active | ReservationState::Expired);
-        let is_uncertain = |(_, limit, _, refunded): &(u8, Limit, u64, Bounds)| {
+        let is_uncertain = |Hold { limit, refunded, .. }: &Hold| {
             refunded.min != refunded.max && limit.algorithm != Algorithm::TokenBucket
         };
         if reservation.holds.iter().any(is_uncertain)
@@ -650,14 +704,19 @@ impl Oracle {
             prop_assert!(!is_open || is_extension, "{outcome:?}");
             return Ok(());
         };
+        if matches!(settlement, Settlement::Extend { ttl_ms: None }) {
+            verify_renewal(now_ms, reservation.ttl_ms, reservation.expires_ms, settled.expires_ms)?;
+        }
         (reservation.state, reservation.expires_ms) = (settled.state.clone(), settled.expires_ms);
-        let cost = match settlement {
+        let (cost, is_failed) = match settlement {
             Settlement::Extend { .. } => return Ok(()),
-            Settlement::Release => Some(Cost::new(0)),
-            Settlement::Commit { cost } => cost,
+            Settlement::Release => (Some(Cost::new(0)), false),
+            Settlement::Commit { cost, is_failed } => (cost, is_failed),
         };
-        for (identifier, limit, reserved, refunded) in std::mem::take(&mut reservation.holds) {
-            let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
+        for hold in std::mem::take(&mut reservation.holds) {
+            let Hold { identifier, limit, reserved, is_named, refunded } = hold;
+            let default = if is_failed && is_named { 0 } else { reserved };
+            let cost = cost.as_ref().map_or(default, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
             // Recreate the history in case a reset has removed it. `limit` dates from the time of the reservation, so
             // also record the current refill rates.

@@ -177,9 +177,10 @@ fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> Boxe
             .prop_map(|(requests, reserve)| Step::All { requests, reserve });
     let real_cost = prop::option::of((0..8u64).prop_map(Cost::new));
     let settlement = prop_oneof![
-        3 => real_cost.prop_map(|cost| Settlement::Commit { cost }),
+        3 => (real_cost, any::<bool>()).prop_map(|(cost, is_failed)| Settlement::Commit { cost, is_failed }),
         3 => Just(Settlement::Release),
-        1 => span_ms().prop_map(|ms| Settlement::Extend { ttl_ms: ms + 1 }),
+        1 => span_ms().prop_map(|ms| Settlement::Extend { ttl_ms: Some(ms + 1) }),
+        1 => Just(Settlement::Extend { ttl_ms: None }),
     ];
     let change = change(limit_change(windows, all), span_ms().prop_map(|ms| ms + 1).boxed());
     let plan = prop::option::weighted(

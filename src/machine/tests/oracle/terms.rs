@@ -101,6 +101,7 @@ pub(super) struct Catalog {
 #[derive(Clone, Debug)]
 pub(super) struct Terms {
     pub(super) limits: Vec<Limit>,
+    pub(super) plan: Option<&'static str>,
     pub(super) blocked_until_ms: Option<u64>,
 }
 
@@ -240,7 +241,7 @@ impl Catalog {
                 limit.time_zone = period.time_zone.clone().or(limit.time_zone.take());
             }
         }
-        Some(Terms { limits, blocked_until_ms: customer.blocked_until_ms })
+        Some(Terms { limits, plan: customer.plan, blocked_until_ms: customer.blocked_until_ms })
     }
 
     /// Returns the times of all scheduled changes to a customer's terms, in order.
