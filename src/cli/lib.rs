@@ -96,7 +96,8 @@ pub enum Command {
     /// Show or change an identifier's plan and other terms.
     ///
     /// The terms are the plan, a pending change of plan, overrides of limits, a block, and the billing period. Each is set
-    /// and removed by itself. Overrides and blocks require the scope `admin`. For the others, `billing` is enough.
+    /// and removed by itself. The scope `billing` is enough, except that overrides and blocks require `admin` if the
+    /// policy has no metered limit.
     Terms(terms::Args),
     /// Show or change cluster settings, such as retention and quotas.
     Settings(settings::Args),

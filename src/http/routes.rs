@@ -123,12 +123,11 @@ fn build_route_table() -> Vec<Entry> {
         get("/reservations/{reservation}", CHECK, reserve::show).with_object_paths(RateLimiter)
             .openapi_doc("reservation", "Show a reservation", operations::describe_reservation),
         post("/reservations/{reservation}/commit", CHECK, reserve::commit).with_object_paths(RateLimiter)
-            .openapi_doc("commit", "Set the actual cost of a reserved request",
-                |it| operations::describe_reservation(it).strict_request_body::<api::Commit>().optional_body()),
+            .openapi_doc("commit", "Set the actual cost of a reserved request", operations::describe_commit),
         post("/reservations/{reservation}/release", CHECK, reserve::release).with_object_paths(RateLimiter)
             .openapi_doc("release", "Release a reservation, and refund its cost", operations::describe_reservation),
         post("/reservations/{reservation}/extend", CHECK, reserve::extend_reservation).with_object_paths(RateLimiter)
-            .openapi_doc("extend", "Extend a reservation",
+            .openapi_doc("extend", "Extend or renew a reservation",
                 |it| operations::describe_reservation(it).strict_request_body::<api::Extend>()),
         post("/reset", CHECK, check::reset).with_object_paths(RateLimiter).accept_any_query().accept_idempotency_key()
             .openapi_doc("reset", "Reset a count", |it| it.request_body::<api::Reset>().response_body::<api::SuccessResponse>()
@@ -136,7 +135,7 @@ fn build_route_table() -> Vec<Entry> {
         get("/usage", READ_OR_BILLING, usage::list_usage).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("usage", "Show the metered usage of identifiers, by period", operations::describe_usage),
         get("/grants", READ_OR_BILLING, grants::list).object_class(RateLimiter).handler_checks_prefixes()
-            .openapi_doc("grants", "List the prepaid credits of an identifier", |it| it.response_body::<api::Grants>()),
+            .openapi_doc("grants", "List outstanding prepaid credits", operations::describe_grants),
         post("/grants", BILLING, grants::create).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("createGrant", "Grant prepaid credits",
                 |it| it.strict_request_body::<api::NewGrant>().response_body::<Grant>().error_statuses(&[409])),
@@ -148,7 +147,8 @@ fn build_route_table() -> Vec<Entry> {
                 |it| it.response_body::<api::TermsResponse>().error_statuses(&[404])),
         post("/terms", BILLING_OR_ADMIN, terms::change).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
             .openapi_doc("changeTerms", "Set or remove an identifier's plan, overrides, block or billing period",
-                |it| it.strict_request_body::<TermsChange>().response_body::<api::TermsResponse>().error_statuses(&[404, 409])),
+                |it| it.description("Overrides and blocks require the scope `admin`, unless the policy has a metered limit.")
+                    .strict_request_body::<TermsChange>().response_body::<api::TermsResponse>().error_statuses(&[404, 409])),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)
             .object_class(RateLimiter).accept_idempotency_key().without_openapi_doc(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit", CHECK, envoy::check)

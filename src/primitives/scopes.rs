@@ -29,7 +29,8 @@ impl Scopes {
     /// Allows one machine to join the cluster. Only join tokens have this scope.
     pub const JOIN: Self = Self(128);
     /// Allows changing bills and balances: refunds of metered limits, grants, revocations, and an identifier's plan and
-    /// billing period. Also allows reading them, and the usage logs.
+    /// billing period, and under a policy with a metered limit its overrides and block. Also allows reading them, and the
+    /// usage logs.
     pub const BILLING: Self = Self(256);
     /// All scopes.
     pub const ALL: Self = Self(511);

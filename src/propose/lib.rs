@@ -266,11 +266,11 @@ impl Proposer {
         observe::measure_expiry_delay_ms(&self.node)
     }
 
-    /// Updates the gauges for this node's queue and for open reservations.
+    /// Updates the gauges for this node's queue and for reservations.
     pub fn update_gauges(&self) {
         let requests = self.queue.request_count() + self.bulk_queue.request_count();
         gauges().queue_requests.set(i64::try_from(requests).unwrap_or(i64::MAX));
-        observe::update_reservation_gauge(&self.node);
+        observe::update_reservation_gauges(&self.node);
     }
 }
 

@@ -68,12 +68,14 @@ pub(super) fn count_tick_events(events: &[Event]) {
     }
 }
 
-/// Updates the gauge of open reservations.
-pub(super) fn update_reservation_gauge(node: &Node) {
+/// Updates the gauges of reservations.
+pub(super) fn update_reservation_gauges(node: &Node) {
     match reservation::load_totals(node.state()) {
         Ok(all) => {
-            let reservations = i64::try_from(all.open).unwrap_or(i64::MAX);
-            gauges().reservations.set(reservations);
+            let to_gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+            gauges().reservations.set(to_gauge(all.open));
+            gauges().reservations_expired.set(to_gauge(all.expired));
+            gauges().reservations_dropped.set(to_gauge(all.dropped));
         }
         Err(error) => tracing::error!(%error, "cannot read the reservations"),
     }

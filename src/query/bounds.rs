@@ -34,7 +34,7 @@ pub const OBJECT_CURSOR_CHARS_MAX: usize = 2 * (NAME_BYTES_MAX + 32);
 pub const OBJECT_BYTES_SHOWN_MAX: usize = 1024 * 1024;
 /// The time from the end of a day of the audit log until it is archived, in ms.
 pub const DAY_OVER_MS: u64 = 10 * 60 * 1000;
-/// A page of `/usage` ends, with a cursor, once about this many rows were read.
+/// A page of `/usage` or `/grants` ends, with a cursor, once about this many accounts or rows of the usage logs were read.
 pub const USAGE_ROWS_MAX: usize = 100_000;
 /// Maximum number of entry ids listed for one period: its statement, and its first corrections.
 pub const USAGE_ENTRIES_MAX: usize = 1000;

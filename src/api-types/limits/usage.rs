@@ -1,7 +1,5 @@
 //! Bodies of `/usage` and `/grants`.
 
-use std::collections::BTreeMap;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -16,8 +14,9 @@ use tallykeep_primitives::usage::{Credits, Grant, Statement};
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"type": "api", "identifier": "acme", "limit": "calls", "startTime": 1_796_083_200_000_u64,
-    "endTime": 1_798_761_600_000_u64, "status": "open", "allowance": 1000, "admitted": 870, "refunded": 20, "corrections": 0, "total": 850,
-    "overage": 0, "timeZone": "UTC", "lastDate": "2026-12-31", "days": {"2026-12-02": 850}, "incomplete": false, "receipts": []}))]
+    "endTime": 1_798_761_600_000_u64, "status": "open", "plan": "pro", "allowance": 1000, "admitted": 870, "refunded": 20,
+    "corrections": 0, "total": 850, "paidByAllowance": 850, "paidByCredits": 0, "overage": 0, "timeZone": "UTC",
+    "lastDate": "2026-12-31", "days": {"2026-12-02": 850}, "incomplete": false, "receipts": []}))]
 pub struct UsagePeriod {
     /// The policy's type.
     pub r#type: String,
@@ -58,13 +57,15 @@ pub struct UsagePage {
 
 impl UsagePeriod {
     /// The column names for [`Self::to_row`], separated by commas.
-    pub const COLUMNS: &str = "type,identifier,limit,startTime,endTime,status,allowance,admitted,refunded,corrections,total,\
-        overage,opening,granted,returned,used,expired,revoked,closing,incomplete";
+    pub const COLUMNS: &str = "type,identifier,limit,startTime,endTime,status,plan,allowance,admitted,refunded,corrections,\
+        total,paidByAllowance,paidByCredits,overage,opening,granted,returned,used,expired,revoked,closing,incomplete";
 
     /// Formats the period as a table row, escaping text that a spreadsheet would run as a formula.
     pub fn to_row(&self) -> Vec<String> {
-        let Statement { allowance, admitted, refunded, total, overage, .. } = self.statement;
-        let Statement { limit, start_time, end_time, credits, incomplete, .. } = &self.statement;
+        let Statement { allowance, admitted, refunded, total, .. } = self.statement;
+        let Statement { paid_by_allowance, paid_by_credits, overage, .. } = self.statement;
+        let Statement { limit, start_time, end_time, plan, credits, incomplete, .. } =
+            &self.statement;
         let Credits { opening, granted, returned, used, expired, revoked, closing } =
             credits.unwrap_or_default();
         let mut row = Vec::from(
@@ -72,8 +73,12 @@ impl UsagePeriod {
         );
         row.extend([*start_time, *end_time].map(format_millis));
         row.push(if self.status == UsageStatus::Open { "open" } else { "closed" }.to_owned());
+        row.push(escape(plan.as_deref().unwrap_or_default()).into_owned());
         row.extend([allowance, admitted, refunded].map(|sum| sum.to_string()));
-        row.extend([self.corrections, total, overage].map(|sum| sum.to_string()));
+        row.extend(
+            [self.corrections, total, paid_by_allowance, paid_by_credits, overage]
+                .map(|sum| sum.to_string()),
+        );
         row.extend(
             [opening, granted, returned, used, expired, revoked, closing]
                 .map(|sum| sum.to_string()),
@@ -116,11 +121,44 @@ pub struct Revocation {
     pub amount: Option<Requests>,
 }
 
-/// The credits of an identifier.
+/// A page of the grants that have credits left.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Grants {
-    /// The grants with credits left. Those of one limit are in the order of their use.
-    pub grants: Vec<Grant>,
-    /// The credits that refunds have returned and that are not used yet, by limit name. They never expire.
-    pub returned: BTreeMap<String, u64>,
+    /// The grants. Those of one type and identifier are on the same page, and those of one limit in the order of their use.
+    pub grants: Vec<IdentifierGrant>,
+    /// The cursor for the next page, if there may be more grants. A page may be short or empty and still have a cursor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+}
+
+/// A grant, and the identifier that has it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(example = json!({"type": "api", "identifier": "acme", "id": "pi_3Nx", "limit": "tokens", "state": "active",
+    "amount": 5000, "originalAmount": 5000, "used": 1800, "balance": 3200, "removed": 0,
+    "createdTime": 1_798_761_600_000_u64, "expiresTime": null}))]
+pub struct IdentifierGrant {
+    /// The policy's type.
+    pub r#type: String,
+    /// The identifier.
+    pub identifier: String,
+    /// The grant.
+    #[serde(flatten)]
+    pub grant: Grant,
+}
+
+impl IdentifierGrant {
+    /// The column names for [`Self::to_row`], separated by commas.
+    pub const COLUMNS: &str =
+        "type,identifier,limit,id,amount,used,balance,createdTime,expiresTime";
+
+    /// Formats the grant as a table row, escaping text that a spreadsheet would run as a formula.
+    pub fn to_row(&self) -> Vec<String> {
+        let Self { r#type, identifier, grant } = self;
+        let texts = [r#type, identifier, &grant.limit, &grant.id];
+        let mut row = Vec::from(texts.map(|text| escape(text).into_owned()));
+        row.extend([grant.amount, grant.used, grant.balance].map(|credits| credits.to_string()));
+        row.push(format_millis(grant.created_time));
+        row.push(grant.expires_time.map(format_millis).unwrap_or_default());
+        row
+    }
 }

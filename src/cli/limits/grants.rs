@@ -1,16 +1,21 @@
 //! `tallykeep grants`: creates, lists and revokes prepaid credits.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use serde_json::json;
 
-use tallykeep_api_types::Grants;
-use tallykeep_client::Request;
+use tallykeep_api_types::{Grants, IdentifierGrant};
+use tallykeep_client::{Client, Request};
+use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
+use tallykeep_primitives::usage::Grant;
 
+use super::usage::Format;
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{format_optional, format_table, print_response};
+use crate::terminal::{self, Table, format_optional, format_table, print_response, to_json};
 use crate::{Endpoints, Error, time};
+
+const HEADING: [&str; 8] =
+    ["ID", "LIMIT", "STATE", "AMOUNT", "USED", "BALANCE", "REMOVED", "EXPIRES"];
 
 /// Arguments of `tallykeep grants`.
 #[derive(Clone, Debug, clap::Args)]
@@ -20,7 +25,7 @@ pub struct Args {
     /// The binding of the policy. The default is the binding that `/check` uses.
     #[arg(long, global = true, value_name = "BINDING")]
     binding: Option<String>,
-    /// Print the node's response as JSON.
+    /// Print the node's response as JSON, with one line for each page of a list.
     #[arg(long, global = true)]
     json: bool,
     #[command(flatten)]
@@ -47,13 +52,8 @@ enum Command {
         #[arg(long = "expires-at", value_name = "TIME", value_parser = time::parse_instant)]
         expires: Option<u64>,
     },
-    /// List an identifier's grants that have credits left, in the order in which they are spent, and its returned credits.
-    List {
-        /// The policy's type.
-        r#type: String,
-        /// The identifier.
-        identifier: String,
-    },
+    /// List the grants that have credits left, in the order in which each identifier spends them.
+    List(List),
     /// Revoke a grant, wholly or in part. Credits that were already used cannot be removed.
     Revoke {
         /// The policy's type.
@@ -69,20 +69,30 @@ enum Command {
     },
 }
 
+#[derive(Clone, Debug, clap::Args)]
+struct List {
+    /// Show only the policy of this type.
+    r#type: Option<String>,
+    /// Show only this identifier.
+    identifier: Option<String>,
+    /// The output format.
+    #[arg(long, value_enum, default_value_t = Format::Table, conflicts_with = "json")]
+    format: Format,
+}
+
 /// Runs the command, and prints the grants that it concerns.
 ///
 /// # Errors
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let request = match &args.command {
         Command::Create { r#type, identifier, limit, amount, id, expires } => {
             let body = json!({"type": r#type, "identifier": identifier, "id": id, "limit": limit, "amount": amount,
                 "expiresTime": expires});
             Request::post(["grants"], body.to_string()).repeatable()
         }
-        Command::List { r#type, identifier } => {
-            Request::get(["grants"]).parameter("type", r#type).parameter("identifier", identifier)
-        }
+        Command::List(list) => return print_list(&client, list, &args).await,
         Command::Revoke { r#type, identifier, id, amount } => {
             let body =
                 json!({"type": r#type, "identifier": identifier, "id": id, "amount": amount});
@@ -90,26 +100,60 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
     };
     let request = request.parameters([("binding", args.binding)]);
-    let response = args.endpoints.client(COMMAND_TIMEOUT)?.call(&request).await?;
-    let Grants { grants, returned } = match args.command {
-        Command::List { .. } => response.json()?,
-        _ => Grants { grants: vec![response.json()?], returned: BTreeMap::new() },
-    };
-    let header = ["ID", "LIMIT", "STATE", "AMOUNT", "BALANCE", "REMOVED", "EXPIRES"];
-    let grants = grants.into_iter().map(|grant| {
-        [
-            grant.id,
-            grant.limit,
-            format!("{:?}", grant.state).to_lowercase(),
-            grant.amount.to_string(),
-            grant.balance.to_string(),
-            grant.removed.to_string(),
-            format_optional(grant.expires_time.map(time::format_millis)),
-        ]
-    });
-    let returned = returned.iter().map(|(limit, balance)| {
-        ["-", limit, "returned", "-", &balance.to_string(), "-", "-"].map(String::from)
-    });
-    print_response(&response, args.json, || format_table(header, grants.chain(returned)))?;
+    let response = client.call(&request).await?;
+    let grant: Grant = response.json()?;
+    print_response(&response, args.json, || format_table(HEADING, [to_cells(&grant)]))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Prints all grants that match, page by page.
+async fn print_list(client: &Client, list: &List, args: &Args) -> Result<ExitCode, Error> {
+    let first = Request::get(["grants"]).parameter("limit", USAGE_LIMIT_MAX).parameters([
+        ("binding", args.binding.clone()),
+        ("type", list.r#type.clone()),
+        ("identifier", list.identifier.clone()),
+    ]);
+    let (columns, to_row): (Vec<&str>, fn(&IdentifierGrant) -> _) = match list.format {
+        Format::Table if list.identifier.is_some() => {
+            (HEADING.into(), |one| to_cells(&one.grant).to_vec())
+        }
+        Format::Table => ([&["TYPE", "IDENTIFIER"][..], &HEADING].concat(), to_cells_with_owner),
+        _ => (IdentifierGrant::COLUMNS.split(',').collect(), IdentifierGrant::to_row),
+    };
+    let mut header = Some(columns.into_iter().map(str::to_owned).collect());
+    let mut table = Table::default();
+    let mut next = Some(first.clone());
+    while let Some(request) = next {
+        let page: Grants = client.call(&request).await?.json()?;
+        let text = if args.json {
+            (to_json(&page) + "\n").into_bytes()
+        } else {
+            let rows = header.take().into_iter().chain(page.grants.iter().map(to_row));
+            list.format.format_page(&mut table, &page.grants, rows)
+        };
+        if !terminal::print(&text)? {
+            break;
+        }
+        next = page.cursor.map(|cursor| first.clone().parameter("cursor", cursor));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn to_cells_with_owner(
+    IdentifierGrant { r#type, identifier, grant }: &IdentifierGrant,
+) -> Vec<String> {
+    [r#type.clone(), identifier.clone()].into_iter().chain(to_cells(grant)).collect()
+}
+
+fn to_cells(grant: &Grant) -> [String; HEADING.len()] {
+    [
+        grant.id.clone(),
+        grant.limit.clone(),
+        format!("{:?}", grant.state).to_lowercase(),
+        grant.amount.to_string(),
+        grant.used.to_string(),
+        grant.balance.to_string(),
+        grant.removed.to_string(),
+        format_optional(grant.expires_time.map(time::format_millis)),
+    ]
 }

@@ -11,7 +11,7 @@ use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::duration;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
-use tallykeep_primitives::usage::Payment;
+use tallykeep_primitives::usage::Returned;
 
 use crate::nodes::Nodes;
 use crate::target::Target;
@@ -190,12 +190,24 @@ pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
             format!("refunded {refunded}; {names:?} have no count, or need the scope billing\n")
         }
     };
-    for (name, Payment { allowance, credits, overage }) in metered {
-        let name = terminal::sanitize(&name);
-        text += &format!("{name}: overage {overage}, credits {credits}, allowance {allowance}\n");
+    for (name, returned) in metered {
+        text += &format!("{}: {}\n", terminal::sanitize(&name), format_returned(returned));
     }
     terminal::print_response(&response, limiter.json, || text)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn format_returned(returned: Returned) -> String {
+    let Returned { allowance, credits, overage, expired, revoked, unrefunded } = returned;
+    let mut text = format!("overage {overage}, credits {credits}");
+    if expired > 0 || revoked > 0 {
+        text += &format!(" (of which expired {expired}, revoked {revoked})");
+    }
+    text += &format!(", allowance {allowance}");
+    if unrefunded > 0 {
+        text += &format!("; {unrefunded} not refunded, because too many grants are involved");
+    }
+    text
 }
 
 /// Resets the identifier's count. The exit code is 1 if the limiter has no count.
@@ -221,6 +233,9 @@ fn format_decision(decision: &Decision) -> String {
     let allowed = |allowed| if allowed { "yes" } else { "no" };
     let retry = |seconds: Option<u64>| seconds.map(|seconds| format!("{seconds} s"));
     let mut fields = vec![("allowed", allowed(decision.allowed).to_owned())];
+    if let Value::String(reason) = json!(decision.reason) {
+        fields.push(("reason", reason));
+    }
     // If all limits are soft, these fields describe none of them.
     if decision.remaining < REQUESTS_MAX || decision.limits.is_empty() {
         fields.push(("remaining", decision.remaining.to_string()));
@@ -236,17 +251,22 @@ fn format_decision(decision: &Decision) -> String {
     }
     let heading = ["LIMIT", "ALLOWED", "REMAINING", "ALL AVAILABLE", "RETRY AFTER"];
     let rows = decision.limits.iter().map(|limit| {
+        let mut remaining = match limit.balance {
+            Some(1..) => format!("{} with credits", limit.remaining),
+            _ => format!("{} of {}", limit.remaining, limit.limit),
+        };
+        if let Some(held @ 1..) = limit.held {
+            remaining += &format!(" ({held} held)");
+        }
         [
             format_optional(limit.name.as_deref()),
             match (limit.soft, limit.would_deny) {
+                _ if limit.skipped => "skipped".to_owned(),
                 (true, true) => "yes (soft, would deny)".to_owned(),
                 (true, false) => "yes (soft)".to_owned(),
                 (false, _) => allowed(limit.allowed).to_owned(),
             },
-            match limit.balance {
-                Some(1..) => format!("{} with credits", limit.remaining),
-                _ => format!("{} of {}", limit.remaining, limit.limit),
-            },
+            remaining,
             time::format_millis(limit.reset_time_ms),
             format_optional(retry(limit.retry_after_s)),
         ]
@@ -267,13 +287,13 @@ mod tests {
             "allowed        yes\nremaining      95\nall available  2021-10-18T14:38:10.000Z\n"
         );
         let denied = decision(
-            r#"{"allowed":false,"remaining":0,"resetTime":1634567890000,"retryAfter":45,"limits":[
+            r#"{"allowed":false,"reason":"rate_limited","remaining":0,"resetTime":1634567890000,"retryAfter":45,"limits":[
                 {"name":null,"limit":5,"allowed":true,"remaining":4,"resetTime":1634567890000},
                 {"name":"day","limit":9,"allowed":false,"remaining":0,"resetTime":1634567890000,"retryAfter":45}]}"#,
         );
         assert_eq!(
             format_decision(&denied),
-            "allowed        no\nremaining      0\nall available  2021-10-18T14:38:10.000Z\n\
+            "allowed        no\nreason         rate_limited\nremaining      0\nall available  2021-10-18T14:38:10.000Z\n\
              retry after    45 s\n\
              LIMIT  ALLOWED  REMAINING  ALL AVAILABLE             RETRY AFTER\n\
              -      yes      4 of 5     2021-10-18T14:38:10.000Z  -\n\

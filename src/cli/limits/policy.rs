@@ -92,7 +92,7 @@ enum Command {
         /// Import even if the files use features that policies cannot express.
         #[arg(long = "allow-unsupported")]
         force: bool,
-        /// Confirm the removal of policies that have customers' terms or open billing periods.
+        /// Confirm the removal of policies that have customers' terms or open billing periods, and changes that strand credits.
         #[arg(long)]
         yes: bool,
     },
@@ -101,7 +101,7 @@ enum Command {
         /// The policy's type, such as `login`.
         #[arg(value_parser = parse_segment)]
         r#type: String,
-        /// Confirm the deletion of a policy that has customers' terms or open billing periods.
+        /// Confirm the deletion of a policy that has customers' terms, open billing periods or credits.
         #[arg(long)]
         yes: bool,
     },
@@ -112,7 +112,7 @@ struct ChangeFlags {
     /// Only show which limits would start counting from zero.
     #[arg(long)]
     dry_run: bool,
-    /// Confirm a change that discards the existing count of a limit.
+    /// Confirm a change that discards the existing count of a limit, or strands its credits.
     #[arg(long)]
     yes: bool,
 }

@@ -38,6 +38,9 @@ enum Command {
         /// The actual cost, `1800` or `tokens=1800,requests=1`. The default is the reserved amount.
         #[arg(long)]
         cost: Option<Cost>,
+        /// The work has failed: count 0 for each limit that the reserved cost named, and that `--cost` omits.
+        #[arg(long)]
+        failed: bool,
     },
     /// Release the whole reserved amount.
     Release(ReservationArgs),
@@ -76,8 +79,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Show(which) => {
             which.target.route(Request::get(["reservations", &which.reservation]))
         }
-        Command::Commit { which, cost: Some(cost) } => post(which, "commit", json!({"cost": cost})),
-        Command::Commit { which, cost: None } => post(which, "commit", json!({})),
+        Command::Commit { which, cost, failed } => {
+            post(which, "commit", json!({"cost": cost, "failed": failed}))
+        }
         Command::Release(which) => post(which, "release", json!({})),
         Command::Extend { which, ttl } => post(which, "extend", json!({"ttlMs": ttl})),
     };
@@ -88,13 +92,15 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 }
 
 fn format_reservation(
-    Reservation { reservation, state, expires_time, cost }: Reservation,
+    Reservation { reservation, state, expires_time, cost, failed, .. }: Reservation,
 ) -> String {
     let state = serde_json::to_value(state).expect("a state serializes to JSON");
-    let fields = [
+    let mut fields = vec![
         ("reservation", reservation),
         ("state", state.as_str().unwrap_or_default().to_owned()),
         ("expires", time::format_millis(expires_time)),
     ];
-    terminal::format_fields(fields.into_iter().chain(cost.map(|cost| ("cost", to_json(&cost)))))
+    fields.extend(cost.map(|cost| ("cost", to_json(&cost))));
+    fields.extend(failed.then(|| ("failed", "yes".to_owned())));
+    terminal::format_fields(fields)
 }

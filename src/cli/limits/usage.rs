@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use chrono::NaiveDate;
+use serde::Serialize;
 
 use tallykeep_api_types::{UsagePage, UsagePeriod};
 use tallykeep_client::{Client, Request};
@@ -52,13 +53,39 @@ pub struct Args {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
+pub(super) enum Format {
     /// A human-readable table.
     Table,
     /// One JSON object per line.
     Ndjson,
     /// CSV with a header line.
     Csv,
+}
+
+impl Format {
+    /// Formats one page of a list: its `items` as NDJSON, or its `rows` as CSV or as the next part of `table`.
+    pub(super) fn format_page(
+        self,
+        table: &mut Table,
+        items: &[impl Serialize],
+        rows: impl Iterator<Item = Vec<String>>,
+    ) -> Vec<u8> {
+        match self {
+            Self::Table => table.format_rows(rows).into_bytes(),
+            Self::Ndjson => {
+                items.iter().map(|item| to_json(item) + "\n").collect::<String>().into_bytes()
+            }
+            Self::Csv => {
+                let mut writer = csv::WriterBuilder::new()
+                    .terminator(csv::Terminator::CRLF)
+                    .from_writer(Vec::new());
+                for row in rows {
+                    writer.write_record(row).expect("writing to a Vec cannot fail");
+                }
+                writer.into_inner().expect("writing to a Vec cannot fail")
+            }
+        }
+    }
 }
 
 /// The name and value of a query parameter.
@@ -112,21 +139,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
         let rows = periods.iter().flat_map(|period| to_rows(period, args.by_day));
         let rows = header.take().into_iter().chain(rows);
-        let text = match args.format {
-            Format::Table => table.format_rows(rows).into_bytes(),
-            Format::Ndjson => {
-                periods.iter().map(|period| to_json(period) + "\n").collect::<String>().into_bytes()
-            }
-            Format::Csv => {
-                let mut writer = csv::WriterBuilder::new()
-                    .terminator(csv::Terminator::CRLF)
-                    .from_writer(Vec::new());
-                rows.for_each(|row| {
-                    writer.write_record(row).expect("writing to a Vec cannot fail")
-                });
-                writer.into_inner().expect("writing to a Vec cannot fail")
-            }
-        };
+        let text = args.format.format_page(&mut table, &periods, rows);
         // The receipts are still wanted if standard output is closed.
         if !terminal::print(&text)? && args.receipts.is_none() {
             break;

@@ -198,14 +198,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
             "this billing period would end the open period of a metered limit, and start a new allowance. Nothing was \
              changed. If this is intended, confirm it: --yes, or \"confirm\":true",
         ),
-        Rejection::PolicyInUse(PolicyUse { identifiers, open_periods }) => Error::new(
-            Code::ConfirmationRequired,
-            format!(
-                "this would delete a policy that is in use, with its plans and terms (customers with terms: \
-                 {identifiers}, open billing periods: {open_periods}). Nothing was changed. If this is intended, \
-                 confirm it: --yes, or ?confirm=true"
-            ),
-        ),
+        Rejection::PolicyInUse(used) => policy_in_use_error(used),
         Rejection::AmbiguousCost => Error::invalid_field(
             "cost: expected a cost for each limit name, because the metered limits were reserved with different costs",
         ),
@@ -263,6 +256,20 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
         Rejection::UnknownLimit => Code::UnknownLimit.into(),
         Rejection::UnknownReservation => Code::UnknownReservation.into(),
     }
+}
+
+fn policy_in_use_error(PolicyUse { identifiers, open_periods, balances }: PolicyUse) -> Error {
+    let mut message = format!(
+        "this would delete a policy that is in use, with its plans and terms (customers with terms: {identifiers}, open \
+         billing periods: {open_periods}). "
+    );
+    if balances > 0 {
+        message += &format!(
+            "Its credits would be stranded (customers with credits: {balances}, counted once for each limit). "
+        );
+    }
+    message += "Nothing was changed. If this is intended, confirm it: --yes, or ?confirm=true";
+    Error::new(Code::ConfirmationRequired, message)
 }
 
 /// Returns the error for a request that names a tenant other than `token_tenant`, to which its token is bound. The

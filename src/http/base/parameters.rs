@@ -100,7 +100,7 @@ parameters! {
         #[schemars(extend("format" = "date"))]
         end_date: Option<String>,
         /// The default is `json`. `csv` returns all periods, and is not allowed with `limit` or `cursor`.
-        format: Option<UsageFormat>,
+        format: Option<ListFormat>,
         /// The maximum number of periods. An identifier's open periods are never split.
         limit: Option<Integer<1, { USAGE_LIMIT_MAX as u64 }>>,
         /// The `cursor` of the previous page of the same list.
@@ -108,6 +108,20 @@ parameters! {
     }
 
     /// The parameters of `GET /grants`.
+    struct GrantsParameters {
+        /// Only the policy of this type.
+        r#type: Option<Name>,
+        /// Only this identifier.
+        identifier: Option<Name>,
+        /// The default is `json`. `csv` returns all grants, and is not allowed with `limit` or `cursor`.
+        format: Option<ListFormat>,
+        /// The maximum number of grants. An identifier's grants under one policy are never split.
+        limit: Option<Integer<1, { USAGE_LIMIT_MAX as u64 }>>,
+        /// The `cursor` of the previous page of the same list.
+        cursor: Option<String>,
+    }
+
+    /// The parameters of `GET /terms`.
     struct IdentifierParameters {
         /// As in `/check`.
         #[schemars(example = &"api")]
@@ -248,7 +262,7 @@ parameters! {
         /// Change nothing.
         #[serde(default)]
         dry_run: bool,
-        /// Proceed even if a limit replaces a similar one and starts from zero.
+        /// Proceed even if the count of a limit ends, or its credits are stranded.
         #[serde(default)]
         confirm: bool,
     }
@@ -257,7 +271,8 @@ parameters! {
     struct ConfirmParameters {
         /// The binding. By default the one that `/check` uses.
         binding: Option<String>,
-        /// Proceed even if a plan in use drops a limit, or a deleted policy has terms or open billing periods.
+        /// Proceed even if a plan in use drops a limit, a deleted policy has terms or open billing periods, or credits are
+        /// stranded.
         #[serde(default)]
         confirm: bool,
     }
@@ -279,7 +294,7 @@ fn sample_all() -> f64 {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum UsageFormat {
+pub(crate) enum ListFormat {
     Json,
     Csv,
 }

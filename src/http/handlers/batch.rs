@@ -256,12 +256,12 @@ mod tests {
             remaining: 1,
             reset_ms: 5_000,
             retry_ms: 5_000,
-            balance: None,
-            is_soft: false,
+            ..LimitDecision::default()
         };
         let decision = |limit_decision| Decision {
             limit_decision,
             limits: Vec::new(),
+            skipped: Vec::new(),
             would_deny: false,
             now_ms: 1_000,
         };

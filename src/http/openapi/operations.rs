@@ -18,7 +18,8 @@ fn name_schema() -> Value {
 pub(crate) fn describe_check(operation: Operation<'_>) -> Operation<'_> {
     let note = "The limiter is the path's object, or the one named `type:identifier`, or `identifier` where there is no \
          `type`. A window begins with its first allowed request. A denied check counts nothing, and is not kept under \
-         its `Idempotency-Key`.";
+         its `Idempotency-Key`. With `Prefer: return=minimal`, the response omits `reason`, `held`, skipped limits and a list \
+         of one enforced limit, so that a proxy can pass it on to end users.";
     add_decision_responses::<api::Decision>(
         operation.description(note).request_body::<api::Check>(),
     )
@@ -50,6 +51,15 @@ pub(crate) fn describe_reservation(operation: Operation<'_>) -> Operation<'_> {
         .path_param("reservation", "The reservation's id.", id, example)
         .response_body::<api::Reservation>()
         .error_statuses(&[409, 507])
+}
+
+pub(crate) fn describe_commit(operation: Operation<'_>) -> Operation<'_> {
+    let note = "Unless `onExpiry` is `charge`, a reservation of a metered limit can be committed for 35 days, even if it has \
+        expired. A repeat bills nothing, and after about five minutes gets a 404 `unknown_reservation`.";
+    describe_reservation(operation)
+        .description(note)
+        .strict_request_body::<api::Commit>()
+        .optional_body()
 }
 
 /// Adds the 200 and 429 responses of a rate limit decision, with their headers.
@@ -118,6 +128,13 @@ pub(crate) fn describe_usage(operation: Operation<'_>) -> Operation<'_> {
         .description("See docs/guide/usage.md.")
         .response_body::<api::UsagePage>()
         .text_response("text/csv", "All periods, with a header line.")
+}
+
+pub(crate) fn describe_grants(operation: Operation<'_>) -> Operation<'_> {
+    operation
+        .description("A token that is restricted to name prefixes gets only the grants of the identifiers that it allows.")
+        .response_body::<api::Grants>()
+        .text_response("text/csv", "All grants that have credits left, with a header line.")
 }
 
 pub(crate) fn describe_top_limiters(operation: Operation<'_>) -> Operation<'_> {

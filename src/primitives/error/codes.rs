@@ -69,7 +69,9 @@ codes! {
     TenantNotAllowed = 403, "tenant_not_allowed", "a tenant's token was used for another tenant, or for a route that tenants cannot use";
     NotFound = 404, "not_found", "the route or the binding does not exist, or the binding is of another class";
     UnknownEntry = 404, "unknown_entry", "the entry does not exist, or has expired";
-    UnknownReservation = 404, "unknown_reservation", "the reservation does not exist, or is no longer stored";
+    UnknownReservation = 404, "unknown_reservation", "the reservation does not exist, or is no longer stored and may be billed already",
+        "the reservation does not exist, or is no longer stored. It may be billed already: check the usage before you \
+         charge its cost again";
     MethodNotAllowed = 405, "method_not_allowed", "the route supports only the methods in the `Allow` header";
     AlreadyMember = 409, "already_member", "a member already has this id or address";
     CannotJoin = 409, "cannot_join", "this node is not configured for `join`, or cannot read the files that a new node needs";
@@ -97,7 +99,8 @@ codes! {
     PlansFull = 409, "plans_full", "the policy has the maximum number of plans";
     PoliciesFull = 409, "policies_full", "the maximum number of policies has been reached";
     ReservationExpired = 409, "reservation_expired", "the reservation has expired, so it cannot be extended or replayed",
-        "the reservation has expired: reserve again, with a new idempotency key";
+        "the reservation has expired, and no longer holds its cost. Work that has begun can still be committed. For new \
+         work, reserve again with a new idempotency key";
     ReservationSettled = 409, "reservation_settled", "the request conflicts with an earlier commit or release of the reservation",
         "the reservation is already settled; nothing was changed";
     RetentionLocked = 409, "retention_locked", "the retention is locked: it can only be lengthened";

@@ -1,3 +1,5 @@
-//! Reads of metered usage.
+//! Reads of metered usage and of prepaid credits.
 
+pub mod accounts;
+pub mod grants;
 pub mod usage;

@@ -9,12 +9,11 @@ use serde::{Deserialize, Serialize};
 use tallykeep_machine::limits::billing::{Account, BillingRecord};
 use tallykeep_machine::limits::limiter::Rule;
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{
-    Field, NamespaceId, Shard, Table, View, entry_id, keys, parse_day, utc_day,
-};
-use tallykeep_primitives::codec::{self, Format};
+use tallykeep_machine::{Field, NamespaceId, Shard, View, entry_id, parse_day, utc_day};
+use tallykeep_primitives::codec::Format;
 use tallykeep_primitives::usage::{Action, CORRECTION, STATEMENT, Statement, UsageEntry};
 
+use super::accounts::AccountFilter;
 use crate::audit::reader::{Match, Reader};
 use crate::audit::shards::Shards;
 use crate::bounds::{OBJECT_CURSOR_CHARS_MAX, READ_OBJECTS, USAGE_ENTRIES_MAX, USAGE_ROWS_MAX};
@@ -59,7 +58,7 @@ pub struct Period {
 /// Where a page begins.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Cursor {
-    /// Among the periods that are still running, at this key of an account.
+    /// Among the accounts, which contain the open periods and the grants, at this key.
     Open(Vec<u8>),
     /// Among the statements of ended periods: in the usage log of this day, before this sequence number.
     Closed(u32, u64),
@@ -105,23 +104,25 @@ pub fn page(
     if query.is_open == Some(false) {
         from = None;
     }
+    let Query { namespace, type_, identifier, .. } = query.clone();
+    let accounts = AccountFilter { namespace, type_, identifier, name_prefixes: Vec::new() };
     // One snapshot, so that a period that ends meanwhile is not missed.
-    let (snapshot, mut next) = match (from, query) {
-        (None, _) => (source.snapshot_without_cells(), None),
-        (Some(_), Query { namespace, type_: Some(type_), identifier: Some(identifier), .. }) => {
-            let key = keys::account_key(*namespace, keys::type_hash(type_), identifier);
-            let snapshot = source.snapshot_with_cells(vec![key.clone()]).0;
-            if let Some(row) = snapshot.get(Table::Cell, &key)? {
-                page.add_open_periods((registers, now_ms), identifier, &row)?;
-            }
-            (snapshot, None)
-        }
-        (Some(from), _) => {
-            let snapshot = source.full_snapshot()?;
-            let next = page.scan_open_periods(&*snapshot, now_ms, from)?;
-            (snapshot, next)
-        }
+    let snapshot = match (&from, accounts.single_key()) {
+        (None, _) => source.snapshot_without_cells(),
+        (Some(_), Some(key)) => source.snapshot_with_cells(vec![key]).0,
+        (Some(_), None) => source.full_snapshot()?,
     };
+    let mut next = None;
+    if let Some(from) = from {
+        // Only a full snapshot contains the policies.
+        let registers: &dyn View =
+            if accounts.single_key().is_some() { registers } else { &*snapshot };
+        let position = accounts.scan(&*snapshot, from, |identifier, account| {
+            page.add_open_periods((registers, now_ms), identifier, account)?;
+            Ok(page.periods.len() >= limit)
+        })?;
+        next = position.map(Cursor::Open);
+    }
     if next.is_none() && query.is_open != Some(true) && query.percent_min.is_none() {
         next = page.scan_statements(&*snapshot, closed)?;
     }
@@ -136,58 +137,12 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
-    fn is_full(&self) -> bool {
-        self.periods.len() >= self.limit || self.rows_read >= USAGE_ROWS_MAX
-    }
-
-    fn scan_open_periods(
-        &mut self,
-        snapshot: &dyn Snapshot,
-        now_ms: u64,
-        from: Vec<u8>,
-    ) -> io::Result<Option<Cursor>> {
-        let Query { namespace, type_, identifier: target, .. } = self.query;
-        let hash = type_.as_deref().map(keys::type_hash);
-        // No byte of a text in UTF-8 is 0xff.
-        let after_type = |hash| [keys::account_key(*namespace, hash, ""), vec![0xff]].concat();
-        let mut from = from.max(keys::account_key(*namespace, hash.unwrap_or(0), ""));
-        let to = after_type(hash.unwrap_or(u64::MAX));
-        // For a single identifier, the scan seeks from type to type.
-        let rows = if target.is_some() { 1 } else { READ_OBJECTS };
-        while from < to {
-            let rows = snapshot.scan(Table::Cell, &from, &to, rows)?;
-            if rows.is_empty() {
-                break;
-            }
-            for (key, row) in rows {
-                if self.is_full() {
-                    return Ok(Some(Cursor::Open(key)));
-                }
-                self.rows_read += 1;
-                let (_, hash, identifier) =
-                    keys::split_account(&key).ok_or_else(|| inconsistent("invalid account key"))?;
-                if target.as_ref().is_none_or(|target| target == identifier) {
-                    self.add_open_periods((snapshot, now_ms), identifier, &row)?;
-                }
-                from = match target {
-                    Some(target) if identifier < target.as_str() => {
-                        keys::account_key(*namespace, hash, target)
-                    }
-                    Some(_) => after_type(hash),
-                    None => [&key[..], &[0]].concat(),
-                };
-            }
-        }
-        Ok(None)
-    }
-
     fn add_open_periods(
         &mut self,
         (registers, now_ms): (&dyn View, u64),
         identifier: &str,
-        row: &[u8],
+        Account { type_, meters }: Account,
     ) -> io::Result<()> {
-        let Account { type_, meters } = codec::decode_stored(row)?;
         let rule = Rule::load(registers, self.query.namespace, &type_, identifier, now_ms)?;
         let record = BillingRecord::load(registers)?;
         for mut statement in meters.into_iter().flat_map(|meter| meter.into_statements(&record)) {
@@ -197,6 +152,7 @@ impl Page<'_> {
                 && let Some(limit) = rule.find_metered(&statement.limit)
             {
                 statement.allowance = limit.requests;
+                statement.plan.clone_from(&rule.terms.plan);
             }
             let Statement { allowance, total, .. } = statement;
             let has_reached =

@@ -145,7 +145,11 @@ metrics! {
         queue_requests: IntGauge = gauge("tallykeep_proposal_queue_requests",
             "Writes that wait on this node to be sent to the leader.");
         reservations: IntGauge = gauge("tallykeep_reservations",
-            "Reservations that are not settled, also expired ones, which can be committed for five minutes.");
+            "Reservations that are not settled, except for those in tallykeep_reservations_expired.");
+        reservations_expired: IntGauge = gauge("tallykeep_reservations_expired",
+            "Expired reservations of metered limits that are kept, so that a late commit is billed.");
+        reservations_dropped: IntGauge = gauge("tallykeep_reservations_dropped",
+            "Expired reservations that the cluster has ever dropped because it kept too many. They cannot be billed.");
         alarm_overdue_seconds: Gauge = float_gauge("tallykeep_alarm_overdue_seconds",
             "On the leader: seconds that the oldest expired data has waited to be removed; 0 if there is none.");
         raft_term: IntGauge = gauge("tallykeep_raft_term",

@@ -19,7 +19,10 @@ pub async fn check_counts_once_and_reports_the_decision_in_its_exit_code(cluster
     );
     let (code, denied, stderr) = tallykeep(cluster, &[1, 2, 3], &check).await;
     assert_eq!((code, stderr.as_str()), (Some(1), ""));
-    assert!(denied.starts_with("allowed        no\nremaining      0\n"), "{denied}");
+    assert!(
+        denied.starts_with("allowed        no\nreason         rate_limited\nremaining      0\n"),
+        "{denied}"
+    );
     assert!(denied.contains("\nretry after    "), "{denied}");
     let (code, response, _) = tallykeep(cluster, &[3], &json).await;
     assert_eq!(code, Some(1));

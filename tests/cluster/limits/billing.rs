@@ -75,14 +75,15 @@ async fn lowering_a_bill_or_changing_a_credit_grant_requires_the_billing_scope()
     assert_eq!(periods(api, 1, "").await[0]["total"], 120);
     assert_eq!(
         post(&shop, "/refund", refund).await.json(),
-        json!({"refunded": 7, "metered": {"tokens": {"allowance": 0, "credits": 7, "overage": 0}}})
+        json!({"refunded": 7, "metered": {"tokens": {"allowance": 0, "credits": 7, "overage": 0, "expired": 0,
+            "revoked": 0, "unrefunded": 0}}})
     );
     assert_eq!(post(&shop, "/grants/revoke", json!({"id": "p"})).await.json()["state"], "revoked");
     assert_eq!(post(&shop, "/grants", grant("p", 50)).await.json()["balance"], 0);
 
     let period = &periods(&shop, 1, "type=api&identifier=acme").await[0];
-    let credits = json!({"opening": 0, "granted": 50, "returned": 7, "used": 20, "expired": 0, "revoked": 30,
-        "closing": 7});
+    let credits = json!({"opening": 0, "granted": 50, "returned": 7, "used": 20, "expired": 0, "revoked": 37,
+        "closing": 0});
     assert_eq!((&period["total"], &period["credits"]), (&json!(113), &credits));
     let query = json!({"details": {"author": "shop"}, "order": "asc"}).to_string();
     let logged = api.post(1, "/query?binding=tallykeep.usage", query).await.json();
@@ -242,23 +243,24 @@ async fn refund_and_revoke_commands_print_the_affected_amounts() {
     run("grants create api acme tokens 50 --grant-id p").await;
     assert_eq!(
         run("grants revoke api acme --grant-id p --amount 30").await,
-        "ID  LIMIT   STATE   AMOUNT  BALANCE  REMOVED  EXPIRES\n\
-         p   tokens  active  30      30       20       -\n"
+        "ID  LIMIT   STATE   AMOUNT  USED  BALANCE  REMOVED  EXPIRES\n\
+         p   tokens  active  30      0     30       20       -\n"
     );
     run("charge acme --type api --cost tokens=135").await;
+    run("grants revoke api acme --grant-id p --amount 20").await;
     assert_eq!(
         run("refund acme --type api --amount tokens=37").await,
-        "refunded 37\ntokens: overage 5, credits 30, allowance 2\n"
+        "refunded 37\ntokens: overage 5, credits 30 (of which expired 0, revoked 10), allowance 2\n"
     );
     assert_eq!(
         run("grants list api acme").await,
-        "ID  LIMIT   STATE     AMOUNT  BALANCE  REMOVED  EXPIRES\n\
-         -   tokens  returned  -       30       -        -\n"
+        "ID  LIMIT   STATE   AMOUNT  USED  BALANCE  REMOVED  EXPIRES\n\
+         p   tokens  active  20      0     20       0        -\n"
     );
     run("refund acme --type api --amount tokens=4 --time 2d").await;
     let csv = run("usage --period-status closed --format csv").await;
-    // The columns are status, allowance, admitted, refunded, corrections, total and overage.
-    assert!(csv.contains(",closed,100,9,4,-4,5,0,"), "{csv}");
+    // The columns are status, plan, allowance, admitted, refunded, corrections, total, and the three parts of the total.
+    assert!(csv.contains(",closed,,100,9,4,-4,5,5,0,0,"), "{csv}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

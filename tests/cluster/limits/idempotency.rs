@@ -127,7 +127,7 @@ async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
                 "resetTime": reset_ms})
         } else {
             let wait_ms = result["retryAfterMs"].as_u64().expect("a retryAfterMs");
-            json!({"status": 429, "limit": 200, "allowed": false, "remaining": 0, "resetTime": reset_ms,
+            json!({"status": 429, "reason": "rate_limited", "limit": 200, "allowed": false, "remaining": 0, "resetTime": reset_ms,
                 "retryAfter": wait_ms.div_ceil(1000), "retryAfterMs": wait_ms})
         };
         assert_eq!(result, expected, "{index}");

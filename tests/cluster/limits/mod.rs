@@ -1,6 +1,8 @@
 //! Tests rate limiting and billing on real clusters.
 
 mod billing;
+mod credits;
+mod decisions;
 mod idempotency;
 mod policies;
 mod reservations;

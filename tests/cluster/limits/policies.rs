@@ -117,7 +117,9 @@ async fn policy_takes_effect_on_every_node_immediately() {
     );
     for id in api.ids() {
         assert_eq!(
-            api.post(id, "/check", policy_check_body("u", "wix")).await.assert_denied_by_policy(2),
+            api.post(id, "/check", policy_check_body("u", "wix"))
+                .await
+                .assert_denied_by_policy(2, "rate_limited"),
             reset_ms
         );
     }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::billing::with_token;
+use super::billing::{check, now_ms, policy, with_token};
 use crate::support::{Api, Response, Setup, TestCluster, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -150,7 +150,7 @@ async fn items_of_a_batch_are_reserved_and_settled_in_order(api: &Api) {
     let reserved = json!({"status": 200, "limit": 10, "allowed": true, "remaining": 4, "resetTime": first["resetTime"],
         "reservation": first["reservation"], "state": "open", "expiresTime": first["expiresTime"]});
     let denied = json!({"status": 429, "limit": 10, "allowed": false, "remaining": 4, "resetTime": first["resetTime"],
-        "retryAfter": 1, "retryAfterMs": 100});
+        "retryAfter": 1, "retryAfterMs": 100, "reason": "rate_limited"});
     assert_eq!([first, &batch_results[2]], [&reserved, &denied]);
     assert_eq!(summarize(batch_results[4]["results"].as_array().expect("results")), ["200", "429"]);
     let has_index =
@@ -343,4 +343,53 @@ async fn reservation_batches_are_restricted_to_the_name_prefixes_of_the_api_toke
     assert_eq!((retried[4].get("replayed"), &retried[4]["remaining"]), (None, &json!(2)));
     let settled = settle_all(&owner, follower, &json!([commit(0), release(2), release(3)])).await;
     assert_eq!(summarize(&settled), ["200 committed", "200 released", "200 released"]);
+}
+
+#[tokio::test]
+async fn failed_commit_bills_only_the_cost_that_it_states() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    api.put(1, "/admin/policies/api", &policy(100, now_ms(api).await)).await;
+    let job = json!({"type": "api", "identifier": "acme", "cost": {"tokens": 80}});
+
+    let id = reserve(api, 1, &job).await;
+    let printed = cluster.command_ok(&format!("reservation commit {id} --failed")).await;
+    assert!(printed.ends_with("failed       yes\n"), "{printed}");
+    let repeated = settle(api, 1, &id, "commit", json!({"failed": true})).await.json();
+    assert_eq!([&repeated["failed"], &repeated["cost"]], [&json!(true), &Value::Null]);
+    settle(api, 1, &id, "commit", json!({})).await.problem(409, "reservation_settled");
+
+    let id = reserve(api, 1, &job).await;
+    let settlements = json!([
+        {"reservation": id, "action": "release", "failed": true},
+        {"reservation": id, "action": "commit", "failed": true, "cost": {"tokens": 7}},
+    ]);
+    let settled = settle_all(api, 1, &settlements).await;
+    assert_eq!(summarize(&settled), ["400 invalid_field", "200 committed"]);
+    assert_eq!(settled[1]["failed"], true);
+
+    // The reserved cost did not name the rate limit, which therefore counts both jobs and this check.
+    let limits = &check(api, 0).await.json()["limits"];
+    assert_eq!([&limits[0]["remaining"], &limits[1]["remaining"]], [2, 93]);
+}
+
+#[tokio::test]
+async fn renewal_restores_the_original_ttl_but_never_shortens_a_reservation() {
+    const TTL_MS: u64 = HOUR_MS / 2;
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    let mut body = body_with_cost("u", 1);
+    body["ttlMs"] = json!(TTL_MS);
+    let id = reserve(api, 1, &body).await;
+    let extend = async |body| settle(api, 1, &id, "extend", body).await.json();
+
+    extend(json!({"ttlMs": TTL_MS / 2})).await;
+    let renewed = extend(json!({})).await;
+    let left_ms = renewed["expiresInMs"].as_u64().unwrap();
+    // An expiry is rounded up by at most an eighth.
+    assert!(left_ms.abs_diff(TTL_MS) <= TTL_MS / 8, "{renewed}");
+
+    let extended = extend(json!({"ttlMs": HOUR_MS})).await;
+    assert!(extended["expiresInMs"].as_u64() > Some(TTL_MS), "{extended}");
+    assert_eq!(extend(json!({})).await["expiresTime"], extended["expiresTime"]);
 }

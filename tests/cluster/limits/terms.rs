@@ -25,7 +25,7 @@ async fn changes_to_plans_and_per_customer_settings_take_effect_on_every_node_im
         // Raising the plan's limit on one node must take effect immediately on another node.
         api.put(node, &format!("{POLICY}/plans/a%2Fb"), &plan(node)).await;
         let other = node % 3 + 1;
-        check(other).await.assert_denied_by_policy(node);
+        check(other).await.assert_denied_by_policy(node, "rate_limited");
         api.put(node, &format!("{POLICY}/plans/a%2Fb"), &plan(node + 1)).await;
         check(other).await.assert_allowed(node + 1, 0);
     }
@@ -35,7 +35,7 @@ async fn changes_to_plans_and_per_customer_settings_take_effect_on_every_node_im
     post(api, "/terms", terms).await;
     let limiter = "/admin/limiters/RATE_LIMITER/name/api%3Aacme";
     for node in api.ids() {
-        assert_eq!(check(node).await.assert_denied_by_policy(0), until_ms);
+        assert_eq!(check(node).await.assert_denied_by_policy(0, "blocked"), until_ms);
         assert_eq!(api.get_json(node, ACME).await["block"]["expiresTime"], until_ms);
         let shown = &api.get_json(node, limiter).await["limits"][0];
         assert_eq!([&shown["limit"], &shown["remaining"]], [7, 0]);
@@ -51,7 +51,29 @@ async fn changes_to_plans_and_per_customer_settings_take_effect_on_every_node_im
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn billing_token_can_change_only_the_plan_and_billing_period_of_a_customer() {
+async fn billing_token_can_change_overrides_and_blocks_only_under_a_metered_policy() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
+    let api = cluster.api();
+    let shop = with_token(api, "shop", "billing", &["api:"]).await;
+    let changes = [
+        (json!({"overrides": {"hour": {"requests": 0}}}), 429),
+        (json!({"removeOverrides": ["hour"]}), 200),
+        (json!({"block": {}}), 429),
+        (json!({"remove": ["plan", "block"]}), 200),
+    ];
+    cluster.command_ok("policy put api hour=5/1h").await;
+    for (change, _) in changes.clone() {
+        post(&shop, "/terms", change).await.problem(403, "scope_missing");
+    }
+    api.put(1, POLICY, &policy(100, now_ms(api).await)).await;
+    for (change, check_status) in changes {
+        assert_eq!(post(&shop, "/terms", change.clone()).await.status, 200, "{change}");
+        assert_eq!(check(api, 1).await.status, check_status, "{change}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn billing_token_can_change_the_terms_of_its_customers_but_not_the_policy() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     api.put(1, POLICY, &policy(100, now_ms)).await;
@@ -71,10 +93,6 @@ async fn billing_token_can_change_only_the_plan_and_billing_period_of_a_customer
         assert_eq!(post(token, "/terms", change.clone()).await.status, 200, "{change}");
     }
     for (token, change, code) in [
-        (&shop, limit, "scope_missing"),
-        (&shop, json!({"removeOverrides": ["hour"]}), "scope_missing"),
-        (&shop, json!({"block": {}}), "scope_missing"),
-        (&shop, json!({"remove": ["plan", "block"]}), "scope_missing"),
         (&app, json!({"remove": ["plan"]}), "scope_missing"),
         (&reader, json!({"remove": ["plan"]}), "scope_missing"),
         (&other, json!({"remove": ["plan"]}), "name_not_allowed"),
@@ -284,7 +302,7 @@ async fn reimporting_a_policy_keeps_the_plans_assigned_to_customers() {
         cluster.command_ok(&format!("policy get {type_}")).await;
         cluster.command_ok(&format!("{command} --yes")).await;
         assert_eq!(cluster.command(&format!("policy get {type_}")).await.0, Some(4));
-        let removed = json!({"identifiers": terms, "openPeriods": periods});
+        let removed = json!({"identifiers": terms, "openPeriods": periods, "balances": 0});
         let entry = wait_until("the counts are recorded", async || {
             let found = cluster.api().admin_log(1, &json!({})).await;
             let entry = found.iter().find(|entry| entry["details"]["what"]["removed"] == removed);

@@ -220,3 +220,46 @@ async fn cluster_started_with_a_future_clock_can_be_set_back_without_data_loss()
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_reservation_of_a_metered_limit_can_be_committed_for_35_days() {
+    let fixture = ShiftedCluster::start().await;
+    let ShiftedCluster { cluster, api, .. } = &fixture;
+    let advance_to_day = async |day: u64| {
+        let ahead_ms = day * 24 * HOUR_MS;
+        fixture.shift(ahead_ms);
+        fixture.wait_status_contains("tallykeep clock set").await;
+        cluster.command_ok("clock set").await;
+        cluster.command_ok(&format!("clock confirm {}", iso(now_ms() + ahead_ms))).await;
+        fixture.wait_tick().await;
+    };
+    let wait_for_expired = async |count: f64| {
+        wait_until("the metric counts the expired reservations", async || {
+            let shown = api.metric(1, "tallykeep_reservations_expired").await;
+            if shown == Some(count) { Ok(()) } else { Err(format!("{shown:?}")) }
+        })
+        .await;
+    };
+    let reserve = async || {
+        let job = r#"{"type":"api","identifier":"acme","cost":400,"ttlMs":1}"#;
+        let reserved = api.post(1, "/reserve", job).await.json();
+        format!("/reservations/{}/commit", reserved["reservation"].as_str().unwrap())
+    };
+    let commit = async |path: &str| api.post(2, path, r#"{"cost":700}"#).await;
+
+    cluster.command_ok("policy put api tokens=1000/day,metered").await;
+    let (late, too_late) = (reserve().await, reserve().await);
+    wait_for_expired(2.0).await;
+    advance_to_day(34).await;
+    assert_eq!([commit(&late).await.status, commit(&late).await.status], [200, 200]);
+
+    advance_to_day(36).await;
+    wait_for_expired(0.0).await;
+    assert_eq!(api.metric(1, "tallykeep_reservations_dropped").await, Some(0.0));
+    let detail = commit(&too_late).await.problem(404, "unknown_reservation");
+    assert!(detail.contains("may be billed already"), "{detail}");
+    let usage = api.get_json(3, "/usage").await;
+    let totals: Vec<_> =
+        usage["periods"].as_array().unwrap().iter().map(|one| &one["total"]).collect();
+    assert_eq!(totals, [700]);
+}

@@ -316,15 +316,16 @@ impl Response {
     /// byte for byte. Returns the `resetTime` and the seconds to wait. Use this for checks that
     /// send their own `config`.
     pub fn assert_denied(&self, limit: u64) -> (u64, u64) {
-        self.assert_denial(limit, "")
+        self.assert_denial(limit, "", "")
     }
 
     /// Like [`Self::assert_denied`], but for a check whose limit comes from a stored policy. Such a
-    /// denial has the additional field `retryAfterMs`. Returns the `resetTime`.
-    pub fn assert_denied_by_policy(&self, limit: u64) -> u64 {
+    /// denial has the additional fields `reason` and `retryAfterMs`. Returns the `resetTime`.
+    pub fn assert_denied_by_policy(&self, limit: u64, reason: &str) -> u64 {
+        let reason_field = format!(r#","reason":"{reason}""#);
         let wait_ms = self.json()["retryAfterMs"].as_u64().expect("a retryAfterMs");
         let (reset_ms, seconds) =
-            self.assert_denial(limit, &format!(r#","retryAfterMs":{wait_ms}"#));
+            self.assert_denial(limit, &reason_field, &format!(r#","retryAfterMs":{wait_ms}"#));
         assert_eq!(seconds, wait_ms.div_ceil(1000));
         reset_ms
     }
@@ -337,14 +338,14 @@ impl Response {
         assert!(self.json()["allowed"] == false && !text.contains("retryAfter"), "{text}");
     }
 
-    fn assert_denial(&self, limit: u64, more_fields: &str) -> (u64, u64) {
+    fn assert_denial(&self, limit: u64, reason_field: &str, more_fields: &str) -> (u64, u64) {
         let text = self.text();
         assert_eq!(self.status, 429, "{text}");
         let body = self.json();
         let reset_ms = body["resetTime"].as_u64().expect("a resetTime");
         let seconds = body["retryAfter"].as_u64().expect("a retryAfter");
         let expected = format!(
-            r#"{{"allowed":false,"remaining":0,"resetTime":{reset_ms},"retryAfter":{seconds}{more_fields}}}"#
+            r#"{{"allowed":false{reason_field},"remaining":0,"resetTime":{reset_ms},"retryAfter":{seconds}{more_fields}}}"#
         );
         assert_eq!(text, expected);
         assert_eq!(self.header("retry-after"), seconds.to_string());

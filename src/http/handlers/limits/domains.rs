@@ -7,14 +7,16 @@ use serde_json::json;
 
 use tallykeep_api_types::{Domains, PolicyChange, PolicyChanges};
 use tallykeep_machine::format::POLICIES_MAX;
+use tallykeep_machine::limits::billing::TypeTotals;
 use tallykeep_machine::limits::policy::{self, StoredPolicy};
 use tallykeep_machine::{
     DomainPolicy, NamespaceId, Operation, Outcome, Rejection, SetDomains, View,
 };
 use tallykeep_primitives::descriptor::DescriptorType;
-use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::Limit;
 
+use super::restarts;
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::ConfirmParameters;
@@ -25,7 +27,7 @@ use crate::context::trees::match_order;
 use crate::middleware::auth::{add_audit_detail, set_audit_details};
 
 /// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes. The
-/// removal of policies with terms or open billing periods needs a confirmation.
+/// removal of policies with terms or open billing periods needs a confirmation, as does a change that strands credits.
 pub(crate) async fn import_policies(
     State(api): ApiState,
     ConfirmParameters { binding, confirm }: ConfirmParameters,
@@ -42,6 +44,9 @@ pub(crate) async fn import_policies(
     // The state machine would reject this too, but a dry run must also report it.
     if (all - stored.len() + set.policies.len()) as u64 > POLICIES_MAX {
         return Err(error::from_rejection(Rejection::PoliciesFull).into());
+    }
+    if !dry_run && !confirm {
+        check_credits(api.cluster.state(), &stored, &set.policies)?;
     }
     let changes = diff_policies(stored, &set.policies);
     if !dry_run {
@@ -79,6 +84,29 @@ fn build_command(namespace: NamespaceId, domains: Domains, confirm: bool) -> Res
         set.policies.push(DomainPolicy { type_, limits, position });
     }
     Ok(set)
+}
+
+/// Requires a confirmation if replacing the `stored` policies with the `new` ones would strand credits.
+fn check_credits(view: &dyn View, stored: &[StoredPolicy], new: &[DomainPolicy]) -> Result<()> {
+    let new: BTreeMap<_, _> = new.iter().map(|new| (&new.type_, &new.limits[..])).collect();
+    let mut message = String::new();
+    for StoredPolicy { namespace, type_, record } in stored {
+        let totals = TypeTotals::load(view, *namespace, type_).map_err(Error::read_failed)?;
+        let after = new.get(type_).copied().unwrap_or_default();
+        let stranded = restarts::describe_stranded_credits(&record.limits, after, &totals.balances);
+        if !stranded.is_empty() {
+            message += &format!("{type_}: {stranded}");
+        }
+    }
+    if message.is_empty() {
+        return Ok(());
+    }
+    // The same confirmation allows the removal of policies that are in use.
+    if stored.iter().any(|old| !new.contains_key(&old.type_)) {
+        message += "Policies would be deleted with their plans and terms: a dry run lists them. ";
+    }
+    message += "Nothing was changed. If this is intended, confirm it: --yes, or ?confirm=true";
+    Err(Error::new(Code::ConfirmationRequired, message))
 }
 
 fn has_wildcard(type_: &str) -> bool {

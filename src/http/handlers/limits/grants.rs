@@ -1,35 +1,95 @@
 //! `/grants`: prepaid credits. A change needs no `Idempotency-Key`, because the grant's id makes it safe to repeat.
 
-use axum::extract::State;
+use axum::extract::{Request, State};
+use serde::Serialize;
 
 use tallykeep_api_types as api;
-use tallykeep_machine::limits::billing::Account;
 use tallykeep_machine::{ChangeGrant, GrantAction, NewGrant, Operation, Outcome, View};
 use tallykeep_primitives::bounded::{Requests, TimeMs};
+use tallykeep_primitives::error::{Error, Result};
+use tallykeep_query::SnapshotSource;
+use tallykeep_query::limits::accounts::AccountFilter;
+use tallykeep_query::limits::grants::{self, AccountGrant};
+use tallykeep_query::limits::usage::Cursor;
 
+use super::listing::{self, Listing};
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
-use crate::base::parameters::IdentifierParameters;
+use crate::base::parameters::GrantsParameters;
 use crate::base::response::json_response;
-use crate::context::api::{Api, ApiState};
+use crate::context::api::{Api, ApiState, ClientApi};
 use crate::context::idempotency::mark_replayed;
 use crate::context::scope::ObjectScope;
 
-/// `GET /grants`: lists an identifier's grants that have credits left, and the credits that refunds have returned.
+/// `GET /grants`: lists the grants that have credits left, of the identifiers that the token allows.
 pub(crate) async fn list(
-    State(api): ApiState,
+    api: ClientApi,
     scope: ObjectScope,
-    IdentifierParameters { r#type, identifier }: IdentifierParameters,
+    query: GrantsParameters,
+    request: Request,
 ) -> HttpResult {
-    let namespace = scope.allowed_limiter(Some(&r#type), &identifier)?.namespace;
-    let read = |view: &dyn View| Account::load(view, namespace, &r#type, &identifier);
-    let meters = api.cluster.read(read).await?.meters;
-    let returned = meters.iter().filter(|meter| meter.returned > 0);
-    let returned = returned.map(|meter| (meter.name().to_owned(), meter.returned)).collect();
-    let mut grants: Vec<_> = meters.into_iter().flat_map(|meter| meter.grants).collect();
-    // No tick may have removed an expired balance yet.
-    grants.retain(|grant| grant.balance_at(api.cluster.now_ms()) > 0);
-    Ok(json_response(&api::Grants { grants, returned }))
+    // An empty list would claim that this identifier has no credits.
+    if let (Some(type_), Some(identifier)) = (&query.r#type, &query.identifier) {
+        scope.allowed_limiter(Some(type_), identifier)?;
+    }
+    let filter = AccountFilter {
+        namespace: scope.namespace.id(),
+        type_: query.r#type.map(String::from),
+        identifier: query.identifier.map(String::from),
+        name_prefixes: scope.restrictions.name_prefixes().to_vec(),
+    };
+    let reader = GrantReader { api, filter };
+    listing::respond(reader, query.format, query.limit, query.cursor, request).await
+}
+
+struct GrantReader {
+    api: ClientApi,
+    filter: AccountFilter,
+}
+
+impl Listing for GrantReader {
+    type Item = api::IdentifierGrant;
+
+    const COLUMNS: &str = api::IdentifierGrant::COLUMNS;
+
+    async fn read_page(
+        &self,
+        limit: usize,
+        cursor: Option<Cursor>,
+    ) -> Result<(Vec<Self::Item>, Option<Cursor>)> {
+        let from = match cursor {
+            None => Vec::new(),
+            Some(Cursor::Open(from)) => from,
+            Some(Cursor::Closed(..)) => return Err(listing::invalid_cursor()),
+        };
+        let filter = self.filter.clone();
+        let read = move |view: &dyn View, now_ms: u64| {
+            grants::page(view, now_ms, &filter, limit, from.clone())
+        };
+        let (grants, next) = if self.filter.single_key().is_some() {
+            // One account needs no snapshot, and should not wait for scans.
+            let cluster = &self.api.cluster;
+            cluster.read(|view: &dyn View| read(view, cluster.now_ms())).await?
+        } else {
+            let scan = move |source: &dyn SnapshotSource, now_ms| {
+                let snapshot = source.full_snapshot().map_err(Error::read_failed)?;
+                read(&*snapshot, now_ms).map_err(Error::read_failed)
+            };
+            self.api.run_inspection(scan).await?
+        };
+        let grants = grants.into_iter().map(|AccountGrant { type_, identifier, grant }| {
+            api::IdentifierGrant { r#type: type_, identifier, grant }
+        });
+        Ok((grants.collect(), next.map(Cursor::Open)))
+    }
+
+    fn to_page(grants: Vec<Self::Item>, cursor: Option<String>) -> impl Serialize {
+        api::Grants { grants, cursor }
+    }
+
+    fn to_row(grant: &Self::Item) -> Vec<String> {
+        grant.to_row()
+    }
 }
 
 /// `POST /grants`: creates a grant, or returns the one with the same id.

@@ -5,6 +5,7 @@ pub(crate) mod domains;
 pub(crate) mod envoy;
 pub(crate) mod grants;
 pub(crate) mod limiters;
+mod listing;
 pub(crate) mod policies;
 pub(crate) mod reserve;
 pub(crate) mod restarts;

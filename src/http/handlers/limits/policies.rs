@@ -13,6 +13,7 @@ use tallykeep_api_types::{
     DeleteResponse, IdentifierTerms, NewPlan, NewPolicy, Plan, Policies, Policy, SuccessResponse,
     TermsPage,
 };
+use tallykeep_machine::limits::billing::TypeTotals;
 use tallykeep_machine::limits::plan::{self, PlanRecord};
 use tallykeep_machine::limits::policy::{self, PolicyRecord, StoredPolicy};
 use tallykeep_machine::limits::terms;
@@ -116,9 +117,16 @@ pub(crate) async fn put(
     descriptor::check_type(&target.type_)
         .map_err(|why| Error::invalid_field(format!("type: {why}")))?;
     let is_confirmed = query.confirm || query.dry_run;
-    let stored = match api.cluster.read(|view| target.find(view)).await? {
+    let read = |view: &dyn View| {
+        let totals = TypeTotals::load(view, target.binding.namespace.id(), &target.type_)?;
+        Ok((target.find(view)?, totals.balances))
+    };
+    let (old, balances) = api.cluster.read(read).await?;
+    let stored = match old {
         None => restarts::first_policy_response(&target.type_, &policy.limits),
-        Some(old) => restarts::check_limits_change(&old.limits, &policy.limits, is_confirmed)?,
+        Some(old) => {
+            restarts::check_limits_change(&old.limits, &policy.limits, &balances, is_confirmed)?
+        }
     };
     if !query.dry_run {
         set_policy(&api, target, revision, Some(policy.limits), false).await?;
@@ -127,7 +135,7 @@ pub(crate) async fn put(
 }
 
 /// `DELETE /admin/policies/{type}`: deletes the policy of a type, with its plans and terms. That needs a
-/// confirmation if the policy has terms or open billing periods.
+/// confirmation if the policy has terms, open billing periods or credits.
 pub(crate) async fn delete(
     State(api): ApiState,
     uri: Uri,

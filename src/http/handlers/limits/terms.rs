@@ -40,15 +40,18 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
     let change: TermsChange = body.parse_strict()?;
     let TermsChange { r#type, identifier, .. } = &change;
     let namespace = scope.allowed_limiter(Some(r#type), identifier)?.namespace;
-    let is_operators = change.block.is_some()
+    let before = read_terms(&api, namespace, r#type, identifier).await?;
+    let changes_override_or_block = change.block.is_some()
         || change.remove.contains(&Term::Block)
         || !change.overrides.is_empty()
         || !change.remove_overrides.is_empty();
-    if is_operators && !scope.restrictions.has_scope(Scopes::ADMIN) {
-        let message = "overrides and blocks require a token with the scope admin";
+    // An unmetered policy, such as one for logins, protects the service. A billing system must not be able to weaken it.
+    let is_metered = before.limits.iter().any(|limit| limit.metered);
+    if changes_override_or_block && !is_metered && !scope.restrictions.has_scope(Scopes::ADMIN) {
+        let message =
+            "overrides and blocks require the scope admin, unless the policy has a metered limit";
         return Err(Error::new(Code::ScopeMissing, message).into());
     }
-    let before = read_terms(&api, namespace, r#type, identifier).await?;
     validate(&change, &before, api.cluster.now_ms()).map_err(Error::invalid_field)?;
     let warning = match envoy::find_identifier_mismatch(&api, namespace, r#type, identifier).await?
     {

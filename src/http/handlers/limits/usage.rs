@@ -1,25 +1,18 @@
 //! `GET /usage`: the usage of metered limits by identifier, in open and closed periods.
 
-use axum::body::Body;
-use axum::extract::{FromRequestParts, Request};
-use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse;
-use futures_util::{StreamExt, stream};
+use axum::extract::Request;
+use serde::Serialize;
 
 use tallykeep_api_types::{UsagePage, UsagePeriod, UsageStatus};
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Namespace, daily_shard, parse_day};
 use tallykeep_primitives::bounded::{Integer, TimeMs};
-use tallykeep_primitives::bounds::{QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::limits::usage::{self, Cursor, Period, Query};
-use tallykeep_query::opaque::bad_cursor;
-use tallykeep_runtime::deadline;
 
+use super::listing::{self, Listing};
 use crate::base::error::HttpResult;
-use crate::base::parameters::{UsageFormat, UsageParameters, invalid_parameter};
-use crate::base::response::json_response;
-use crate::base::stream::DetectsTruncation;
+use crate::base::parameters::{UsageParameters, invalid_parameter};
 use crate::context::api::ClientApi;
 use crate::context::scope::ObjectScope;
 
@@ -30,7 +23,6 @@ pub(crate) async fn list_usage(
     query: UsageParameters,
     request: Request,
 ) -> HttpResult {
-    let (mut parts, _) = request.into_parts();
     let type_ = query.r#type.map(String::from);
     let identifier = query.identifier.map(String::from);
     let name = type_
@@ -55,28 +47,11 @@ pub(crate) async fn list_usage(
         return Err(invalid_parameter("the range starts after its end").into());
     }
     let namespace = scope.namespace.id();
-    let pages = UsageReader {
+    let reader = UsageReader {
         api,
         query: Query { namespace, type_, identifier, last_ms, last_day, is_open, percent_min },
     };
-    match query.format {
-        None | Some(UsageFormat::Json) => {
-            let most = query.limit.map_or(QUERY_LIMIT_DEFAULT, |limit| limit.get() as usize);
-            let bad = || bad_cursor("invalid cursor: use one that /usage returned");
-            let cursor =
-                query.cursor.map(|text| Cursor::parse(&text).ok_or_else(bad)).transpose()?;
-            let (periods, cursor) = pages.read_page(most, cursor).await?;
-            Ok(json_response(&UsagePage { periods, cursor: cursor.as_ref().map(Cursor::to_text) }))
-        }
-        Some(UsageFormat::Csv) if query.limit.is_none() && query.cursor.is_none() => {
-            DetectsTruncation::from_request_parts(&mut parts, &()).await?;
-            Ok(([(CONTENT_TYPE, "text/csv; charset=utf-8")], pages.into_csv().await?)
-                .into_response())
-        }
-        Some(UsageFormat::Csv) => {
-            Err(invalid_parameter("format=csv: not allowed with limit or cursor").into())
-        }
-    }
+    listing::respond(reader, query.format, query.limit, query.cursor, request).await
 }
 
 struct UsageReader {
@@ -84,7 +59,11 @@ struct UsageReader {
     query: Query,
 }
 
-impl UsageReader {
+impl Listing for UsageReader {
+    type Item = UsagePeriod;
+
+    const COLUMNS: &str = UsagePeriod::COLUMNS;
+
     async fn read_page(
         &self,
         limit: usize,
@@ -100,29 +79,13 @@ impl UsageReader {
         self.api.run_inspection(read).await
     }
 
-    /// Streams all periods as CSV, reading each page after the client has consumed the previous one. An error after the
-    /// first page aborts the body.
-    async fn into_csv(self) -> Result<Body> {
-        let (periods, cursor) = self.read_page(USAGE_LIMIT_MAX, None).await?;
-        let first = to_csv(Some(UsagePeriod::COLUMNS), &periods);
-        let rest = stream::try_unfold((self, cursor), async |(pages, cursor)| {
-            let Some(cursor) = cursor else { return Ok::<_, Error>(None) };
-            let (periods, cursor) =
-                deadline::scope(pages.read_page(USAGE_LIMIT_MAX, Some(cursor))).await?;
-            Ok(Some((to_csv(None, &periods), (pages, cursor))))
-        });
-        Ok(Body::from_stream(stream::iter([Ok(first)]).chain(rest)))
+    fn to_page(periods: Vec<UsagePeriod>, cursor: Option<String>) -> impl Serialize {
+        UsagePage { periods, cursor }
     }
-}
 
-fn to_csv(header: Option<&str>, periods: &[UsagePeriod]) -> Vec<u8> {
-    let mut writer =
-        csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
-    let header = header.map(|names| names.split(',').map(str::to_owned).collect());
-    for row in header.into_iter().chain(periods.iter().map(UsagePeriod::to_row)) {
-        writer.write_record(row).expect("writing to a Vec cannot fail");
+    fn to_row(period: &UsagePeriod) -> Vec<String> {
+        period.to_row()
     }
-    writer.into_inner().expect("writing to a Vec cannot fail")
 }
 
 fn to_api_period(period: Period) -> UsagePeriod {

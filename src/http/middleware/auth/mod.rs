@@ -98,6 +98,11 @@ impl Restrictions {
         (!bearer.token.name_prefixes.is_empty()).then_some(bearer.client)
     }
 
+    /// Returns the prefixes of the object names that the token allows. If there are none, it allows all names.
+    pub(crate) fn name_prefixes(&self) -> &[String] {
+        self.0.as_ref().map_or(&[], |bearer| &bearer.token.name_prefixes)
+    }
+
     /// Checks that the token allows the object with this name. `None` stands for an object whose name is unknown.
     ///
     /// # Errors

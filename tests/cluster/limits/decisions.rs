@@ -1,0 +1,99 @@
+//! Tests what a decision tells the application: the reason for a denial, and the state of each limit.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::billing::{check, now_ms, policy, post};
+use crate::support::{Response, Setup, TestCluster};
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Returns the values of `fields` for each item of the response's `list`.
+fn select(response: &Response, list: &str, fields: &[&str]) -> Value {
+    let body = response.json();
+    let items = body[list].as_array().unwrap_or_else(|| panic!("no {list} in {body}"));
+    items
+        .iter()
+        .map(|item| Value::from_iter(fields.iter().map(|field| item[field].clone())))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denial_names_the_first_reason_that_applies() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    api.put(1, "/admin/policies/api", &policy(100, now_ms(api).await)).await;
+    let reserved = post(api, "/reserve", json!({"cost": {"tokens": 80}, "ttlMs": HOUR_MS})).await;
+    assert!(!reserved.text().contains("reason"), "{}", reserved.text());
+    assert_eq!(select(&reserved, "limits", &["held"]), json!([[null], [80]]));
+    assert_eq!(check(api, 30).await.json()["reason"], "open_reservations");
+
+    post(api, "/charge", json!({"cost": {"hour": 4}})).await;
+    let denied = check(api, 30).await;
+    assert_eq!(denied.json()["reason"], "rate_limited");
+    assert_eq!(
+        select(&denied, "limits", &["reason"]),
+        json!([["rate_limited"], ["open_reservations"]])
+    );
+    assert_eq!(check(api, 101).await.json()["reason"], "insufficient_credits");
+
+    let item = |identifier, tokens| json!({"type": "api", "identifier": identifier, "cost": {"tokens": tokens}});
+    let checks = [item("acme", 1), item("a", 1), item("b", 101)];
+    for (path, body, reason) in [
+        ("/reserve", json!({"checks": checks}), Some("insufficient_credits")),
+        ("/check/batch", json!({"checks": checks, "atomic": true}), Some("insufficient_credits")),
+        ("/check/batch", json!({"checks": checks}), None),
+    ] {
+        let response = api.post(1, path, body.to_string()).await;
+        assert_eq!(response.json()["reason"].as_str(), reason, "{path} {body}");
+        assert_eq!(
+            select(&response, "results", &["reason"]),
+            json!([["rate_limited"], [null], ["insufficient_credits"]])
+        );
+    }
+
+    post(api, "/terms", json!({"block": {}})).await;
+    let blocked = check(api, 101).await;
+    assert_eq!(blocked.json()["reason"], "blocked");
+    assert_eq!(
+        select(&blocked, "limits", &["name", "skipped", "held"]),
+        json!([["hour", true, null], ["tokens", true, 80]])
+    );
+    let (_, printed, _) = cluster.command("check acme --type api").await;
+    for part in ["reason         blocked\n", "tokens  skipped  20 of 100 (80 held)"] {
+        assert!(printed.contains(part), "{printed}");
+    }
+
+    let relayed = api.request(Method::POST, 1, "/check").header("Prefer", "return=minimal");
+    let relayed = Response::fetch(relayed.body(item("acme", 1).to_string())).await.unwrap();
+    relayed.assert_denied_permanently();
+    assert_eq!([relayed.json().get("reason"), relayed.json().get("limits")], [None; 2]);
+
+    // This compares the whole body: a response to the guide's request has no reason.
+    api.check(1, "guide", 0, HOUR_MS).await.assert_denied(0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_limits_of_a_metered_policy_are_listed_but_only_deciding_ones_set_headers() {
+    let cluster = TestCluster::start_as(Setup::single("standard_headers = \"draft-12\"")).await;
+    let api = cluster.api();
+    let fields = ["name", "allowed", "skipped", "held"];
+    cluster.command_ok("policy put api tokens=100/1h,metered").await;
+    let alone = check(api, 100).await;
+    assert_eq!(select(&alone, "limits", &fields), json!([["tokens", true, null, 0]]));
+    assert_eq!(alone.header("ratelimit-policy"), r#""default";q=100"#);
+
+    cluster.command_ok("policy put api tokens=100/1h,metered hour=5/1h images=9/1h,metered").await;
+    let one = post(api, "/check", json!({"cost": {"hour": 1}})).await;
+    assert_eq!(
+        select(&one, "limits", &fields),
+        json!([["hour", true, null, null], ["tokens", true, true, 0], ["images", true, true, 0]])
+    );
+    assert_eq!(one.header("ratelimit-policy"), r#""default";q=5"#);
+    assert_eq!(one.header("x-ratelimit-remaining"), "4");
+    let two = post(api, "/check", json!({"cost": {"images": 1}})).await;
+    assert_eq!(two.header("ratelimit-policy"), r#""hour";q=5, "images";q=9"#);
+
+    post(api, "/terms", json!({"block": {}})).await;
+    assert_eq!(check(api, 1).await.header("ratelimit-policy"), r#""default";q=0"#);
+}
