@@ -105,8 +105,9 @@ impl Api {
         Request { asks_for_decision: true, ..self.limiter_request(path, body) }
     }
 
-    pub(crate) fn extend(&self, id: &str, ttl_ms: u64) -> Request {
-        self.settle(&["reservations", id, "extend"], json(&json!({"ttlMs": ttl_ms})))
+    pub(crate) fn extend(&self, id: &str, ttl_ms: Option<u64>) -> Request {
+        let body = ttl_ms.map_or(json!({}), |ttl_ms| json!({"ttlMs": ttl_ms}));
+        self.settle(&["reservations", id, "extend"], json(&body))
     }
 
     /// Builds a request to commit, release or extend reservations. These requests are idempotent, so they need no key.

@@ -12,7 +12,7 @@ use crate::api::Kind;
 use crate::calls::Calls;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fallback::Policies;
-use crate::reservation::Reservation;
+use crate::reservation::{Location, Reservation};
 use crate::response::Response;
 
 /// Maximum number of items that a node accepts in a batch.
@@ -100,7 +100,7 @@ pub(crate) fn split(
         let body = response.body.slice_ref(result.get().as_bytes());
         let response = Response::new(status, body);
         let id = if kind == Kind::Reservations { response.reservation_id() } else { None };
-        let reservation = id.map(|id| Reservation::new(calls, id).release_on_drop());
+        let reservation = id.map(|id| Reservation::new(calls, Location::Cluster(id)));
         Ok(Outcome { response, policies: Arc::clone(&policies), reservation })
     };
     results.into_iter().map(outcome).collect()

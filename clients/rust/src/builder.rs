@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use reqwest::{ClientBuilder, Url, redirect};
+use tokio::sync::Semaphore;
 
 use crate::api::Api;
 use crate::calls::Calls;
@@ -13,6 +14,7 @@ use crate::error::{Error, Result, require};
 use crate::failover::Nodes;
 use crate::fallback::{Fallback, FallbackLimiter};
 use crate::limiter::{Limit, check_limits};
+use crate::report::UNREPORTED_MAX;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const HEDGE_DELAY: Duration = Duration::from_secs(2);
@@ -34,6 +36,7 @@ pub struct Builder {
     key_margin: Duration,
     fallback: Fallback,
     fallback_limits: Vec<Limit>,
+    renew_reservations: bool,
     api: Api,
 }
 
@@ -48,6 +51,7 @@ impl Builder {
             key_margin: KEY_MARGIN,
             fallback: Fallback::default(),
             fallback_limits: Vec::new(),
+            renew_reservations: true,
             api: Api::default(),
         }
     }
@@ -74,6 +78,13 @@ impl Builder {
     /// By default, such checks are denied.
     pub fn fallback_limit(mut self, limits: impl IntoIterator<Item = Limit>) -> Self {
         self.fallback_limits = limits.into_iter().collect();
+        self
+    }
+
+    /// Sets whether a [`Reservation`](crate::Reservation) is renewed whenever half of its time has passed, for up to a
+    /// day. The default is true. Renewal runs on the Tokio runtime in which the handle was created, if there is one.
+    pub fn renew_reservations(mut self, renew: bool) -> Self {
+        self.renew_reservations = renew;
         self
     }
 
@@ -160,6 +171,8 @@ impl Builder {
             outage: Mutex::default(),
             reports: Default::default(),
             deliveries: Default::default(),
+            resent_settlements: Semaphore::new(UNREPORTED_MAX),
+            renew_reservations: self.renew_reservations,
             sessions: Mutex::default(),
             process_id: std::process::id(),
         }))

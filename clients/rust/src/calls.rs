@@ -23,8 +23,8 @@ use crate::transport::Transport;
 
 /// Maximum number of unbatched requests in flight. Each needs its own connection.
 const SINGLES_MAX: usize = 64;
-/// How long [`Kind::BackgroundEntries`], [`Kind::Reports`] and [`Kind::Settlements`] are resent.
-pub(crate) const RESEND_TIME: Duration = Duration::from_secs(300);
+/// How long [`Kind::BackgroundEntries`] and [`Kind::Reports`] are resent.
+const RESEND_TIME: Duration = Duration::from_secs(300);
 pub(crate) const RESEND_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state that all clones of a client share.
@@ -35,6 +35,9 @@ pub(crate) struct Calls {
     pub(crate) reports: Reports,
     /// Each task that a flush must wait for holds one receiver, unless it belongs to `reports`.
     pub(crate) deliveries: watch::Sender<()>,
+    /// Each settlement that is resent holds one permit.
+    pub(crate) resent_settlements: Semaphore,
+    pub(crate) renew_reservations: bool,
     pub(crate) timeout: Duration,
     /// How long the cluster remembers an idempotency key after its last possible attempt.
     pub(crate) key_margin: Duration,

@@ -23,7 +23,7 @@ use crate::fallback::Fallback;
 use crate::filter::{Filter, Query};
 use crate::limiter::{Cost, Decision, Refund};
 use crate::request::{Request, json};
-use crate::reservation::{Reservation, Reserved};
+use crate::reservation::{Location, Reservation, Reserved};
 use crate::response::Response;
 use crate::stream::Stream;
 use crate::{lock, outside};
@@ -187,14 +187,14 @@ impl Client {
         Ok(self.wait_for_turn(Group::new(checks, true)?).await?.decision)
     }
 
-    /// Reserves the cost of `check` for up to `ttl` (1 ms to a day), if its limits allow it. Afterwards,
+    /// Reserves the cost of `check` if its limits allow it. The hold ends `ttl` (1 ms to a day) after the last renewal.
     /// [`Reservation::commit`] sets the actual cost.
     ///
     /// If the future is dropped, a reservation that still arrives is released. With an
     /// [idempotency key](Client::with_idempotency_key), it is left for your retry instead.
     ///
     /// # Errors
-    /// As [`Client::check`]. A reservation of the [`Fallback`] is settled like any other, with this client.
+    /// As [`Client::check`]. A reservation of the [`Fallback`] is settled like any other, but not by its id.
     pub async fn reserve(
         &self,
         check: Check<'_>,
@@ -219,9 +219,10 @@ impl Client {
     }
 
     /// Returns a handle to the reservation with this id, which [`Reservation::into_id`] has returned, possibly in
-    /// another process. Dropping the handle does not settle the reservation.
+    /// another process. Like the original, the handle renews the reservation, and **dropping it commits failed work**.
+    /// To leave the reservation open, as after [`Reservation::extend`], call `into_id` again.
     pub fn reservation(&self, id: &str) -> Reservation {
-        Reservation::new(&self.calls, id.to_owned())
+        Reservation::from_id(&self.calls, id)
     }
 
     /// Repeats a denied check or reservation at its retry times, for as long as this clone may wait.
@@ -230,11 +231,14 @@ impl Client {
         require(may_wait || self.wait.is_zero(), "a call with an idempotency key cannot wait")?;
         let began = Instant::now();
         loop {
+            let sent_at = Instant::now();
             let Reserved { decision, reservation } = self.decide(&group).await?;
             let left = self.wait.saturating_sub(began.elapsed());
             let pause = decision.retry_after_ms.map(Duration::from_millis);
             let Some(pause) = pause.filter(|pause| *pause < left) else {
-                let reservation = reservation.map(|one| one.commit_on_drop(group.checks));
+                let reservation = reservation.zip(group.expiry).map(|(one, (ttl_ms, _))| {
+                    one.begin_scope(group.checks, sent_at, Duration::from_millis(ttl_ms))
+                });
                 return Ok(Reserved { decision, reservation });
             };
             // Otherwise, the process that is closest to the leader would get every turn.
@@ -269,13 +273,16 @@ impl Client {
                 // The cluster may have billed a check. It bills a reservation whose response was lost only on expiry.
                 let is_unbilled = matches!(group.expiry, Some((_, OnExpiry::Release)))
                     || !(error.may_be_applied() || is_lost(&error));
-                let (decision, id) = local.decide(group, error)?;
-                if is_unbilled && decision.allowed {
-                    for usage in local.bill(group, id.as_deref()) {
-                        usage.report(&self.calls, &Handle::current());
-                    }
-                }
-                Ok(Reserved { decision, reservation: id.map(|id| self.reservation(&id)) })
+                let (decision, key) = local.decide(group, error)?;
+                let billed = if is_unbilled && decision.allowed { group.checks } else { &[] };
+                let bills = billed.iter().filter_map(|check| local.find_bill(check));
+                let Some(key) = key else {
+                    bills.for_each(|(usage, _)| usage.report(&self.calls, &Handle::current()));
+                    return Ok(Reserved { decision, reservation: None });
+                };
+                let location = Location::Fallback { key, bills: bills.collect() };
+                let reservation = Some(Reservation::new(&self.calls, location));
+                Ok(Reserved { decision, reservation })
             }
             decided => decided,
         }
@@ -379,15 +386,21 @@ impl Client {
         self.call(&request.repeatable()).await?.json()
     }
 
-    /// Returns an object with the `grants` that have a balance, in the order of their use, and with the credits that
-    /// refunds have `returned`, by limit name.
+    /// Returns an object with the `grants` that have a balance, in the order of their use.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn list_grants(&self, identifier: &str, type_: &str) -> Result<Value> {
-        let request =
-            self.calls.api.get("grants", &[("type", type_), ("identifier", identifier)])?;
-        self.call(&request).await?.json()
+        self.query_grants(&[("type", type_), ("identifier", identifier)]).await
+    }
+
+    /// Returns one page of `GET /grants`: the `grants` of all customers that have credits, and a `cursor` if there may
+    /// be more, even if the page is empty. The `parameters` are those of the HTTP API, such as `[("type", "api")]`.
+    ///
+    /// # Errors
+    /// Any [`crate::ErrorKind`].
+    pub async fn query_grants(&self, parameters: &[(&str, &str)]) -> Result<Value> {
+        self.call(&self.calls.api.get("grants", parameters)?).await?.json()
     }
 
     /// Returns an identifier's `plan`, `pendingPlan`, `overrides`, `block` and `billingPeriod`, and the `limits` that
@@ -403,7 +416,7 @@ impl Client {
 
     /// Sets or removes some terms of an identifier, atomically, and returns all of them like [`Client::get_terms`].
     /// `change` is an object with fields of `POST /terms`, such as `json!({"plan": "pro"})`. The scope `billing` allows
-    /// `plan`, `pendingPlan`, `billingPeriod`, `remove` and `confirm`. The call is safe to repeat.
+    /// overrides and blocks only under a policy with a metered limit. The call is safe to repeat.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]; `confirmation_required` if a new billing period would end an open metered period.

@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use crate::check::Check;
-use crate::error::{Error, Result};
-use crate::limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period, rank};
-use crate::report::Usage;
+use crate::limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period, Reason, rank};
 
 /// Maximum number of per-identifier counts, of shared counts, and of unsettled reservations, each.
 const COUNTS_MAX: usize = 100_000;
 const SHARED_PER_LIMIT: u64 = 16_384;
 /// Minimum time between two sweeps for expired counts, so that a flood does not cause one per check.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
-/// How long a reservation can still be settled after it expires, as in the cluster, unless the table is full.
+/// How long after its expiry the settlement of a reservation still corrects the counts, unless the table is full.
 const SETTLE_MS: u64 = 300_000;
 const DAY_MS: u64 = 86_400_000;
 
@@ -69,6 +67,7 @@ impl Count {
 }
 
 /// The amount that a check or a reservation counts against one limit.
+#[derive(Clone)]
 struct LimitCharge {
     /// The index of the check in its group.
     position: usize,
@@ -80,8 +79,18 @@ struct LimitCharge {
     retry_ms: Option<u64>,
 }
 
-/// The reserved usage of a billed reservation, and the names of the metered limits.
-pub(crate) type Bill = (Usage, Vec<String>);
+impl LimitCharge {
+    fn is_slot(&self) -> bool {
+        self.limit.algorithm == Algorithm::Concurrency && self.cost > 0
+    }
+}
+
+/// A reservation that has not been settled.
+struct Hold {
+    charges: Vec<LimitCharge>,
+    ttl_ms: u64,
+    expires_ms: u64,
+}
 
 #[derive(Default)]
 pub(crate) struct Counts {
@@ -89,8 +98,7 @@ pub(crate) struct Counts {
     own: BTreeMap<Key, Count>,
     /// Counts that identifiers share once `own` is full. Evicting a count instead would let a flood reset it.
     shared: BTreeMap<Key, Count>,
-    /// The unsettled reservations by id, each with its expiry time.
-    reservations: BTreeMap<String, (Vec<LimitCharge>, u64, Vec<Bill>)>,
+    reservations: BTreeMap<String, Hold>,
     next_sweep_ms: u64,
 }
 
@@ -130,32 +138,23 @@ impl Counts {
         }
         let decisions = (0..checks.len()).map(|at| build_decision(&charges, at, now_ms)).collect();
         if is_allowed && let Some((id, ttl_ms)) = reservation {
-            self.reservations.insert(id.to_owned(), (charges, now_ms + ttl_ms, Vec::new()));
+            let expires_ms = now_ms + ttl_ms;
+            self.keep_slots(&charges, expires_ms, now_ms);
+            self.reservations.insert(id.to_owned(), Hold { charges, ttl_ms, expires_ms });
         }
         decisions
     }
 
-    /// Keeps `bills` until their reservation is settled. Logs them if there was no room for the reservation.
-    pub(crate) fn defer(&mut self, reservation: &str, bills: Vec<Bill>) {
-        match self.reservations.get_mut(reservation) {
-            Some((.., deferred)) => *deferred = bills,
-            None => bills.into_iter().for_each(|(usage, _)| drop(usage.into_item())),
+    /// Corrects the counts of a reservation to its actual cost, by default the reserved one. Repeated calls have no
+    /// effect.
+    pub(crate) fn settle(&mut self, id: &str, actual: Option<&Cost>, now_ms: u64) {
+        self.sweep(now_ms);
+        if let Some(hold) = self.reservations.remove(id) {
+            self.correct(hold.charges, actual, now_ms);
         }
     }
 
-    /// Corrects the counts of a reservation to its actual cost, by default the reserved one, and returns the usage to
-    /// report. Repeated calls have no effect.
-    pub(crate) fn settle(
-        &mut self,
-        id: &str,
-        actual: Option<&Cost>,
-        now_ms: u64,
-    ) -> Result<Vec<Usage>> {
-        self.sweep(now_ms);
-        if let Some(((.., bills), actual)) = self.reservations.get(id).zip(actual) {
-            validate_commit(bills, actual)?;
-        }
-        let (charges, _, bills) = self.reservations.remove(id).unwrap_or_default();
+    fn correct(&mut self, charges: Vec<LimitCharge>, actual: Option<&Cost>, now_ms: u64) {
         for charge in charges {
             let mut count = self.count(charge.key, &charge.limit, charge.count.window_ms, now_ms);
             let actual = match charge.limit.algorithm {
@@ -173,16 +172,26 @@ impl Counts {
                 self.store(charge.key, count, now_ms);
             }
         }
-        let settle = |(usage, metered): Bill| match actual {
-            Some(actual) => Usage { cost: usage.cost.settle(actual, &metered), ..usage },
-            None => usage,
-        };
-        Ok(bills.into_iter().map(settle).collect())
     }
 
-    pub(crate) fn extend(&mut self, reservation: &str, until_ms: u64) {
-        if let Some((_, expires_ms, _)) = self.reservations.get_mut(reservation) {
-            *expires_ms = until_ms;
+    /// Sets a reservation to expire in `ttl_ms` or, without one, renews it. Returns the time left in ms, or `None` if
+    /// it is unknown or has expired.
+    pub(crate) fn extend(&mut self, id: &str, ttl_ms: Option<u64>, now_ms: u64) -> Option<u64> {
+        let hold = self.reservations.get_mut(id).filter(|hold| now_ms < hold.expires_ms)?;
+        let left_ms = ttl_ms.unwrap_or(hold.ttl_ms.max(hold.expires_ms - now_ms));
+        hold.expires_ms = now_ms + left_ms;
+        let charges = hold.charges.clone();
+        self.keep_slots(&charges, now_ms + left_ms, now_ms);
+        Some(left_ms)
+    }
+
+    /// Makes the concurrency counts of a reservation last at least until `until_ms`. The sweep frees the slots of those
+    /// that expire earlier.
+    fn keep_slots(&mut self, charges: &[LimitCharge], until_ms: u64, now_ms: u64) {
+        for charge in charges.iter().filter(|charge| charge.is_slot()) {
+            let mut count = self.count(charge.key, &charge.limit, charge.count.window_ms, now_ms);
+            count.window_ms = count.window_ms.max(until_ms.saturating_sub(count.since_ms));
+            self.store(charge.key, count, now_ms);
         }
     }
 
@@ -240,30 +249,14 @@ impl Counts {
             self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
             self.own.retain(|_, count| count.is_live(now_ms));
             self.shared.retain(|_, count| count.is_live(now_ms));
+            let expired = self.reservations.values_mut().filter(|hold| hold.expires_ms <= now_ms);
+            let slots = expired.flat_map(|hold| hold.charges.extract_if(.., |one| one.is_slot()));
+            let slots = slots.collect();
+            self.correct(slots, None, now_ms);
             let settle_ms = if self.reservations.len() < COUNTS_MAX { SETTLE_MS } else { 0 };
-            self.reservations.retain(|_, (_, at_ms, _)| now_ms < at_ms.saturating_add(settle_ms));
+            self.reservations.retain(|_, hold| now_ms < hold.expires_ms.saturating_add(settle_ms));
         }
     }
-}
-
-/// Rejects the cost of a commit as the cluster would (rule 13 of `counting.md`).
-fn validate_commit(bills: &[Bill], actual: &Cost) -> Result<()> {
-    let metered = bills
-        .iter()
-        .flat_map(|(usage, names)| names.iter().map(move |name| (name, usage.cost.get(name))));
-    let is_unreserved =
-        |name| metered.clone().filter(|one| one.0 == name).map(|one| one.1).max() == Some(None);
-    let reserved = metered.clone().filter_map(|(_, cost)| cost);
-    let (message, code) = match actual {
-        Cost::ByName(named) if named.keys().any(is_unreserved) => {
-            ("the cost names a limit that was not reserved", "unknown_limit")
-        }
-        Cost::All(1..) if reserved.clone().min() != reserved.max() => {
-            ("the cost must name limits that were reserved with different costs", "invalid_field")
-        }
-        _ => return Ok(()),
-    };
-    Err(Error::from_status(message, 400, Some(code.to_owned())))
 }
 
 fn shared_key((owner, limit): Key) -> Key {
@@ -297,13 +290,16 @@ fn build_decision(charges: &[LimitCharge], position: usize, now_ms: u64) -> Deci
             name: limit.name.clone(),
             limit: limit.capacity(),
             allowed: retry_ms.is_none(),
+            reason: retry_ms.map(|_| Reason::Outage),
             remaining: limit.capacity().saturating_sub(used),
             balance: None,
+            held: None,
             reset_time_ms: count.available_ms(count.used),
             retry_after_s: retry_after_ms.map(|wait_ms| wait_ms.div_ceil(1000)),
             retry_after_ms,
             soft: false,
             would_deny: false,
+            skipped: false,
         }
     };
     let own = charges.iter().filter(|charge| charge.position == position);
@@ -313,6 +309,7 @@ fn build_decision(charges: &[LimitCharge], position: usize, now_ms: u64) -> Deci
     let Some(one) = deciding else { return Decision::allow(&[], now_ms) };
     Decision {
         allowed: one.allowed,
+        reason: one.reason,
         limit: one.limit,
         remaining: one.remaining,
         reset_time_ms: one.reset_time_ms,

@@ -9,6 +9,15 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Codes of a 507 for a full quota.
 const QUOTA_CODES: [&str; 3] = ["object_full", "objects_full", "reservations_full"];
+/// The other codes of a 5xx that guarantee that nothing was changed.
+const UNCHANGED_CODES: [&str; 6] = [
+    "no_leader",
+    "not_recorded",
+    "not_yet_supported",
+    "overloaded",
+    "idempotency_keys_full",
+    "insufficient_storage",
+];
 
 /// The kind of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,13 +86,15 @@ impl Error {
         status: u16,
         code: Option<String>,
     ) -> Self {
-        let is_quota = code.as_deref().is_some_and(|code| QUOTA_CODES.contains(&code));
+        let is_among = |codes: &[&str]| code.as_deref().is_some_and(|code| codes.contains(&code));
         let kind = match status {
-            500.. if !is_quota => ErrorKind::Server,
+            500.. if !is_among(&QUOTA_CODES) => ErrorKind::Server,
             400.. => ErrorKind::Request,
             _ => ErrorKind::Protocol,
         };
+        let is_unknown = kind == ErrorKind::Server && !is_among(&UNCHANGED_CODES);
         Self { status: Some(status), code: code.map(Into::into), ..Self::new(kind, message) }
+            .with_unknown_outcome(is_unknown)
     }
 
     /// Returns the error for a response that tallykeep would not send.

@@ -11,17 +11,18 @@ use uuid::Uuid;
 
 use crate::api::millis;
 use crate::check::{Check, Group};
-use crate::counts::{Bill, Counts};
+use crate::counts::Counts;
 use crate::error::{Error, Result};
-use crate::limiter::{Cost, Decision, Limit};
+use crate::limiter::{Cost, Decision, Limit, Reason};
 use crate::lock;
 use crate::report::Usage;
 
 /// Maximum number of cached policies. It applies separately to types with their plans, and to identifiers with terms.
 const POLICIES_MAX: usize = 10_000;
 const LOG_INTERVAL_MS: u64 = 10_000;
-/// The id prefix of reservations that the fallback created, which are unknown to the cluster.
-pub(crate) const LOCAL_PREFIX: &str = "local-";
+
+/// The usage of a billed check or reservation, and the names of the metered limits.
+pub(crate) type Bill = (Usage, Vec<String>);
 
 /// How checks and reservations are decided during an [outage](Error::is_outage).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -151,10 +152,11 @@ impl FallbackLimiter {
         if is_log_due(&mut lock(&self.memory).next_cost_log_ms, now_ms) {
             log::warn!("a check is denied because of its cost: {reason}");
         }
-        Decision::combine(vec![Decision::deny_forever(now_ms); group.checks.len()], group.is_list)
+        let denial = Decision::deny_forever(Reason::RateLimited, now_ms);
+        Decision::combine(vec![denial; group.checks.len()], group.is_list)
     }
 
-    /// Decides a group that got `error` instead of a decision. Also returns the id of the reservation, if one is made.
+    /// Decides a group that got `error` instead of a decision. Also returns the key of the reservation, if one is made.
     pub(crate) fn decide(
         &self,
         group: &Group<'_>,
@@ -172,7 +174,7 @@ impl FallbackLimiter {
                 .iter()
                 .any(|one| is_hard(one) && check.cost.for_limit(one) > one.capacity().max(1))
         };
-        let id = group.expiry.map(|_| format!("{LOCAL_PREFIX}{}", Uuid::now_v7()));
+        let id = group.expiry.map(|_| Uuid::now_v7().to_string());
         let deny = || vec![Decision::deny(now_ms); checks.len()];
         let mut results = match self.fallback {
             _ if checks.iter().any(is_too_high) => deny(),
@@ -189,7 +191,7 @@ impl FallbackLimiter {
         if !is_allowed {
             for (result, check) in results.iter_mut().zip(group.checks) {
                 match memory.is_hopeless(check, now_ms) {
-                    true => *result = Decision::deny_forever(now_ms),
+                    true => *result = Decision::deny_forever(Reason::Outage, now_ms),
                     false => result.shorten_waits(now_ms),
                 }
             }
@@ -202,24 +204,8 @@ impl FallbackLimiter {
         Ok((Decision::combine(results, group.is_list), reservation_id))
     }
 
-    /// Returns the usage to report for a group that the fallback has allowed. That of a reservation is kept until it is
-    /// settled.
-    pub(crate) fn bill(&self, group: &Group<'_>, reservation: Option<&str>) -> Vec<Usage> {
-        let bills = group.checks.iter().filter_map(|check| self.find_bill(check));
-        let Some((id, (ttl_ms, _))) = reservation.zip(group.expiry) else {
-            return bills.map(|(usage, _)| usage).collect();
-        };
-        let bills: Vec<_> = bills.collect();
-        if self.fallback == Fallback::Allow && !bills.is_empty() {
-            // This counts nothing, and only stores the reservation.
-            self.counts().decide(&[], Some((id, ttl_ms)), self.now_ms());
-        }
-        self.counts().defer(id, bills);
-        Vec::new()
-    }
-
     /// Returns the bill for a check, unless it is known to be unmetered.
-    fn find_bill(&self, check: &Check<'_>) -> Option<Bill> {
+    pub(crate) fn find_bill(&self, check: &Check<'_>) -> Option<Bill> {
         if !check.limits.is_empty() {
             return None;
         }

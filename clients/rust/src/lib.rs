@@ -26,11 +26,13 @@ mod fit;
 mod limiter;
 mod outage;
 mod outside;
+mod renewal;
 mod report;
 mod request;
 mod reservation;
 mod response;
 mod retry_after;
+mod settlement;
 mod stream;
 #[cfg(feature = "rustls")]
 mod tls;
@@ -47,7 +49,9 @@ pub use error::{Error, ErrorKind, Result};
 pub use export::{Export, Format};
 pub use fallback::Fallback;
 pub use filter::{Filter, Order, Query};
-pub use limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Payment, Period, Refund};
+pub use limiter::{
+    Algorithm, Cost, Decision, Limit, LimitDecision, Payment, Period, Reason, Refund,
+};
 pub use request::Request;
 pub use reservation::{Reservation, Reserved};
 pub use response::Response;

@@ -299,12 +299,30 @@ pub(crate) fn check_integer(field: &str, value: u64, range: RangeInclusive<u64>)
     require(range.contains(&value), format_args!("{field} must be an integer from {min} to {max}"))
 }
 
+/// Why a request is denied. The cluster names the first reason that applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// The identifier is blocked.
+    Blocked,
+    /// A metered limit's allowance and credits do not cover the cost, even without holds.
+    InsufficientCredits,
+    /// An unmetered window or bucket has no room, or the cost can never be allowed.
+    RateLimited,
+    /// Open reservations hold the credits or the slots that the request needs.
+    OpenReservations,
+    /// The [`Fallback`](crate::Fallback) denied the request.
+    Outage,
+}
+
 /// The result of a check, a reservation or a charge. The default is a denial that is not counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Decision {
     /// Whether the request is within the limit.
     pub allowed: bool,
+    /// Why the request is denied; `None` if it is allowed.
+    pub reason: Option<Reason>,
     /// Maximum number of requests that are allowed at once; 0 if the request is denied without consulting a limit.
     #[serde(default)]
     pub limit: u64,
@@ -322,8 +340,9 @@ pub struct Decision {
     pub retry_after_s: Option<u64>,
     /// The same wait in milliseconds.
     pub retry_after_ms: Option<u64>,
-    /// The decision of each limit, if the check has several or a soft one. The other fields ignore soft limits. They
-    /// are those of the limit with the longest wait, or if the request is allowed, with the fewest requests left.
+    /// The decision of each limit, if the check has several, or a soft or metered one. The other fields ignore soft and
+    /// skipped limits. They are those of the limit with the longest wait, or if the request is allowed, with the fewest
+    /// requests left.
     #[serde(default)]
     pub limits: Vec<LimitDecision>,
     /// The decision of each check of `check_all` or `reserve_all`, in order. The other fields are those of the check
@@ -347,6 +366,7 @@ impl Decision {
     /// Creates a denial that is not based on the cluster's count.
     pub(crate) fn deny(now_ms: u64) -> Self {
         Self {
+            reason: Some(Reason::Outage),
             reset_time_ms: now_ms + OUTAGE_WAIT_MS,
             retry_after_s: Some(1),
             retry_after_ms: Some(OUTAGE_WAIT_MS),
@@ -355,8 +375,8 @@ impl Decision {
     }
 
     /// Creates a denial that is not based on the cluster's count, and that no wait can change.
-    pub(crate) fn deny_forever(now_ms: u64) -> Self {
-        Self { reset_time_ms: now_ms, ..Self::default() }
+    pub(crate) fn deny_forever(reason: Reason, now_ms: u64) -> Self {
+        Self { reason: Some(reason), reset_time_ms: now_ms, ..Self::default() }
     }
 
     /// Creates a decision to allow that is not based on the cluster's count.
@@ -413,6 +433,12 @@ pub struct Payment {
     pub credits: u64,
     /// The part that neither covered.
     pub overage: u64,
+    /// The part of `credits` that expired at once, because its grant had expired.
+    pub expired: u64,
+    /// The part of `credits` that was revoked at once, because its grant had been revoked.
+    pub revoked: u64,
+    /// The amount that stays billed, because the refund reached a bound on the number of grants.
+    pub unrefunded: u64,
 }
 
 /// The decision of one limit of a check.
@@ -425,10 +451,15 @@ pub struct LimitDecision {
     pub limit: u64,
     /// Whether the request is within this limit.
     pub allowed: bool,
+    /// See [`Decision::reason`].
+    pub reason: Option<Reason>,
     /// See [`Decision::remaining`].
     pub remaining: u64,
     /// See [`Decision::balance`].
     pub balance: Option<u64>,
+    /// The cost that open reservations hold, including this decision's own. `None` if the limit is unmetered, or if the
+    /// fallback decided.
+    pub held: Option<u64>,
     /// See [`Decision::reset_time_ms`].
     #[serde(rename = "resetTime")]
     pub reset_time_ms: u64,
@@ -443,4 +474,7 @@ pub struct LimitDecision {
     /// See [`Decision::would_deny`].
     #[serde(default)]
     pub would_deny: bool,
+    /// Whether the limit took no part in the decision. Such limits come last, and are `allowed`.
+    #[serde(default)]
+    pub skipped: bool,
 }

@@ -14,7 +14,10 @@ use crate::calls::Calls;
 use crate::limiter::{Cost, REQUESTS_MAX};
 use crate::lock;
 
-const SUMS_MAX: usize = 100_000;
+/// The `log` target of usage that could not be billed.
+pub(crate) const USAGE_TARGET: &str = "tallykeep::usage";
+/// Maximum number of sums, and of settlements, that wait for the end of an outage.
+pub(crate) const UNREPORTED_MAX: usize = 100_000;
 /// How long a sum accepts further usage before it is queued.
 const SUM_TIME: Duration = Duration::from_secs(1);
 
@@ -37,7 +40,7 @@ pub(crate) struct Reports {
 }
 
 impl Usage {
-    pub(crate) fn into_item(self) -> PendingItem {
+    fn into_item(self) -> PendingItem {
         let Self { type_, identifier, time_s, cost } = self;
         let charge =
             json!({"type": type_, "identifier": identifier, "time": time_s * 1000, "cost": cost});
@@ -55,7 +58,7 @@ impl Usage {
         if let Some(sum) = open.get_mut(&key) {
             let pairs = sum.amounts().zip(self.cost.amounts());
             pairs.for_each(|(sum, amount)| *sum = REQUESTS_MAX.min(*sum + *amount));
-        } else if calls.reports.pending.receiver_count() >= SUMS_MAX {
+        } else if calls.reports.pending.receiver_count() >= UNREPORTED_MAX {
             drop((open, self.into_item()));
         } else {
             open.insert(key.clone(), self.cost);

@@ -4,19 +4,22 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::de::IgnoredAny;
-use serde_json::json;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use crate::api::{self, Kind};
-use crate::background::PendingItem;
+use crate::api;
 use crate::calls::Calls;
 use crate::check::Check;
 use crate::error::{Error, Result};
-use crate::fallback::LOCAL_PREFIX;
+use crate::fallback::Bill;
 use crate::limiter::{Cost, Decision};
-use crate::request::json;
+use crate::renewal::{self, Renewal};
+use crate::settlement::{Action, Estimate, Settlement};
+
+/// The id of every reservation that the fallback has made.
+const LOCAL_ID: &str = "local";
+/// The time that a handle made from an id assumes to be left, until its first renewal returns the actual time.
+const ASSUMED_TTL: Duration = Duration::from_secs(1);
 
 /// The result of [`Client::reserve`](crate::Client::reserve).
 #[derive(Debug)]
@@ -30,63 +33,102 @@ pub struct Reserved {
 
 /// An estimated cost that is counted until the actual cost is known.
 ///
+/// While this value exists, a task [renews](crate::Builder::renew_reservations) the reservation. To hand it to a queue,
+/// or to leave it open for another attempt, call [`into_id`](Self::into_id).
+///
 /// Dropping a reservation, as after an error, a panic or a cancellation, commits the cost that was
 /// [recorded](Self::record) so far. For limits without a recorded cost, that is 0 if the reserved cost names them, and
 /// otherwise the reserved cost. So a failed call frees its slot, and still counts as a request.
 ///
 /// The drop never blocks, and works on any thread. A task sends the commit, so call
 /// [`Client::flush`](crate::Client::flush) before the runtime shuts down.
+///
+/// A settlement that is rejected or given up goes to the `log` target `tallykeep::usage`, as a JSON item of
+/// `POST /settle/batch`. The target `tallykeep::settlement` gets the item with the further fields `reason`,
+/// `mayBeBilled` and `reserved`, which lists the `type`, `identifier` and `cost` of each check that the handle knows.
 #[must_use = "dropping a reservation commits it"]
 pub struct Reservation {
     calls: Arc<Calls>,
-    id: String,
+    location: Location,
     /// The runtime to use on a thread that has none.
     runtime: Option<Handle>,
+    /// Empty for a handle made from an id.
+    reserved: Vec<Estimate>,
     recorded: Option<Cost>,
-    /// What a drop does, apart from the recorded cost.
-    on_drop: Option<Settlement>,
+    renewal: Option<Renewal>,
+    on_drop: Option<Action>,
 }
 
-enum Settlement {
-    /// Without a cost, the reserved cost is final.
-    Commit(Option<Cost>),
-    Release,
+/// Where a reservation is kept.
+#[derive(Clone)]
+pub(crate) enum Location {
+    /// In the cluster, under this id.
+    Cluster(String),
+    /// In the fallback's counts, under `key`. The handle owns the bills, so that they outlast the ttl.
+    Fallback { key: String, bills: Vec<Bill> },
+    /// A fallback made the reservation, and only its id is left.
+    Lost,
+}
+
+impl Location {
+    pub(crate) fn id(&self) -> &str {
+        match self {
+            Self::Cluster(id) => id,
+            Self::Fallback { .. } | Self::Lost => LOCAL_ID,
+        }
+    }
 }
 
 impl Reservation {
-    /// Creates a handle that a drop does not settle.
-    pub(crate) fn new(calls: &Arc<Calls>, id: String) -> Self {
-        let runtime = Handle::try_current().ok();
-        Self { calls: Arc::clone(calls), id, runtime, recorded: None, on_drop: None }
+    /// Creates a handle that a drop releases, because its caller may have gone before it arrives.
+    pub(crate) fn new(calls: &Arc<Calls>, location: Location) -> Self {
+        Self {
+            calls: Arc::clone(calls),
+            location,
+            runtime: Handle::try_current().ok(),
+            reserved: Vec::new(),
+            recorded: None,
+            renewal: None,
+            on_drop: Some(Action::Release),
+        }
     }
 
-    /// Makes a drop release the reservation, because its caller may have gone before it arrives.
-    pub(crate) fn release_on_drop(mut self) -> Self {
-        self.on_drop = Some(Settlement::Release);
-        self
+    pub(crate) fn from_id(calls: &Arc<Calls>, id: &str) -> Self {
+        let location =
+            if id == LOCAL_ID { Location::Lost } else { Location::Cluster(id.to_owned()) };
+        Self::new(calls, location).begin_scope(&[], Instant::now(), ASSUMED_TTL)
     }
 
-    /// Makes a drop commit the reservation of these checks.
-    pub(crate) fn commit_on_drop(mut self, checks: &[Check<'_>]) -> Self {
-        let named = checks.iter().filter(|check| matches!(check.cost, Cost::ByName(_)));
-        let mut unused = named.map(|check| check.cost.clone()).reduce(Cost::merge);
-        unused.iter_mut().flat_map(Cost::amounts).for_each(|amount| *amount = 0);
-        self.on_drop = Some(Settlement::Commit(unused));
+    /// Prepares the handle for the application: the reservation is renewed, and a drop commits it.
+    pub(crate) fn begin_scope(
+        mut self,
+        checks: &[Check<'_>],
+        since: Instant,
+        ttl: Duration,
+    ) -> Self {
+        self.reserved = checks.iter().map(Estimate::from).collect();
+        self.on_drop = Some(Action::CommitFailed);
+        if self.calls.renew_reservations
+            && let Some(runtime) = &self.runtime
+        {
+            let calls = Arc::clone(&self.calls);
+            self.renewal = Some(Renewal::start(calls, runtime, self.location.clone(), since, ttl));
+        }
         self
     }
 
     /// Returns the reservation's id.
     pub fn id(&self) -> &str {
-        &self.id
+        self.location.id()
     }
 
     /// Returns the id without settling the reservation, so that another process can do that with
-    /// [`Client::reservation`](crate::Client::reservation). The recorded cost is discarded.
+    /// [`Client::reservation`](crate::Client::reservation). Renewal stops, and the recorded cost is discarded.
     ///
-    /// If the decision is not [`counted`](Decision::counted), only this client and its clones know the id.
+    /// If the decision is not [`counted`](Decision::counted), the id is `local`, which cannot be billed.
     pub fn into_id(mut self) -> String {
         self.on_drop = None;
-        std::mem::take(&mut self.id)
+        self.id().to_owned()
     }
 
     /// Notes the total cost so far, without I/O. It replaces the cost that was recorded earlier, except that costs by
@@ -106,18 +148,23 @@ impl Reservation {
     /// Any [`crate::ErrorKind`]; `reservation_settled` if it was released, or committed with another cost;
     /// `unknown_limit` if the cost names a limit that was not reserved, not even with 0; `invalid_field` if the cost is
     /// a number other than 0, and metered limits were reserved with different costs. A rejected cost leaves the
-    /// reservation open. After an outage error, the client resends the commit in the background for five minutes.
+    /// cluster's reservation open. After `unknown_reservation`, it may be billed already. A handle made from the id
+    /// `local` fails with [`crate::ErrorKind::Argument`]. After an outage error, the client resends up to 100,000
+    /// settlements in the background until the cluster responds.
     pub fn commit(mut self, cost: impl Into<Option<Cost>>) -> impl Future<Output = Result<()>> {
-        let cost = self.recorded.take().into_iter().chain(cost.into()).reduce(Cost::merge);
-        self.settle(Settlement::Commit(cost))
+        if let Some(cost) = cost.into() {
+            self.record(cost);
+        }
+        self.settle(Action::Commit)
     }
 
     /// Refunds everything that the reservation has counted. The release is sent like a [commit](Self::commit).
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]; `reservation_settled` if it was committed.
-    pub fn release(self) -> impl Future<Output = Result<()>> {
-        self.settle(Settlement::Release)
+    pub fn release(mut self) -> impl Future<Output = Result<()>> {
+        self.recorded = None;
+        self.settle(Action::Release)
     }
 
     /// Sets the reservation to expire `ttl` from now: 1 ms to a day.
@@ -125,76 +172,43 @@ impl Reservation {
     /// # Errors
     /// Any [`crate::ErrorKind`]; `reservation_expired` if it has expired.
     pub async fn extend(&self, ttl: Duration) -> Result<()> {
-        let ttl_ms = api::ttl_ms(ttl)?;
-        self.calls.check_process()?;
-        let Calls { api, local, .. } = &*self.calls;
-        if self.id.starts_with(LOCAL_PREFIX) {
-            local.counts().extend(&self.id, local.now_ms() + ttl_ms);
-            return Ok(());
+        let sent_at = Instant::now();
+        let left = renewal::extend(&self.calls, &self.location, Some(api::ttl_ms(ttl)?)).await?;
+        if let Some(renewal) = &self.renewal {
+            renewal.reschedule(sent_at, left);
         }
-        let response = self.calls.send_single(&api.extend(&self.id, ttl_ms), None).await?;
-        response.json::<IgnoredAny>().map(drop)
+        Ok(())
     }
 
-    /// Prefers the current runtime, because the reservation's own may be idle or gone.
-    fn find_runtime(&self) -> Option<Handle> {
-        Handle::try_current().ok().or_else(|| self.runtime.clone())
-    }
-
-    fn settle(mut self, settlement: Settlement) -> impl Future<Output = Result<()>> {
+    /// Starts the settlement, and returns a future of its result.
+    fn settle(&mut self, action: Action) -> impl Future<Output = Result<()>> + use<> {
         self.on_drop = None;
-        let started = self.find_runtime().map(|runtime| self.start(&settlement, &runtime));
+        let (cost, reserved) = (self.recorded.take(), std::mem::take(&mut self.reserved));
+        let settlement = Settlement::new(self.location.clone(), action, cost, reserved);
+        let calls = Arc::clone(&self.calls);
+        // The current runtime is preferred, because the reservation's own may be idle or gone.
+        let started = match Handle::try_current().ok().or(self.runtime.take()) {
+            Some(runtime) => Ok(settlement.start(&calls, &runtime)),
+            None => Err(settlement),
+        };
         async move {
             // In `block_on(client.reservation(id).commit(None))`, there is no runtime before the first poll.
-            let result = started.unwrap_or_else(|| self.start(&settlement, &Handle::current()))?;
+            let result = started.unwrap_or_else(|one| one.start(&calls, &Handle::current()));
             result.await.unwrap_or_else(|_| Err(Error::unsent().with_unknown_outcome(true)))
         }
-    }
-
-    /// Applies a settlement locally, or starts the task that sends it. Returns the channel of its result.
-    fn start(
-        &self,
-        settlement: &Settlement,
-        runtime: &Handle,
-    ) -> Result<oneshot::Receiver<Result<()>>> {
-        let Self { calls, id, .. } = self;
-        calls.check_process()?;
-        let (mut item, actual) = match settlement {
-            Settlement::Commit(cost) => (json!({"action": "commit", "cost": cost}), cost.as_ref()),
-            Settlement::Release => (json!({"action": "release"}), Some(&Cost::All(0))),
-        };
-        if let Some(cost) = actual {
-            cost.validate("cost")?;
-            cost.validate_names()?;
-        }
-        let (sender, receiver) = oneshot::channel();
-        if id.starts_with(LOCAL_PREFIX) {
-            let usage = calls.local.counts().settle(id, actual, calls.local.now_ms())?;
-            usage.into_iter().for_each(|usage| usage.report(calls, runtime));
-            sender.send(Ok(())).expect("the receiver is in scope");
-        } else {
-            item["reservation"] = id.as_str().into();
-            let item = PendingItem(Kind::Settlements, Some(json(&item)));
-            calls.spawn_delivery(runtime, item.settle(Arc::clone(calls), sender));
-        }
-        Ok(receiver)
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let Some(mut settlement) = self.on_drop.take() else { return };
-        if let Settlement::Commit(cost) = &mut settlement {
-            *cost = cost.take().into_iter().chain(self.recorded.take()).reduce(Cost::merge);
-        }
-        if let Some(Err(error)) = self.find_runtime().map(|one| self.start(&settlement, &one)) {
-            log::error!("the dropped reservation {} cannot be settled: {error}", self.id);
+        if let Some(action) = self.on_drop {
+            drop(self.settle(action));
         }
     }
 }
 
 impl fmt::Debug for Reservation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reservation").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("Reservation").field("id", &self.id()).finish_non_exhaustive()
     }
 }

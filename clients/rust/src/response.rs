@@ -8,7 +8,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::error::{Error, Result};
 use crate::fallback::Policies;
-use crate::limiter::Decision;
+use crate::limiter::{Decision, Reason};
 
 /// A node's response to a [`Request`](crate::Request): a result or an error.
 #[derive(Debug)]
@@ -77,7 +77,9 @@ impl Response {
             return Err(self.protocol_error("contradicts its status"));
         }
         let limit = self.header("x-ratelimit-limit").and_then(|limit| limit.parse().ok());
-        Ok(Decision { limit: limit.unwrap_or(decision.limit), ..decision })
+        // The denial of a single unnamed fixed window has no reason.
+        let reason = (!decision.allowed).then(|| decision.reason.unwrap_or(Reason::RateLimited));
+        Ok(Decision { limit: limit.unwrap_or(decision.limit), reason, ..decision })
     }
 
     /// Returns the id of the reservation that the body describes, if there is one.

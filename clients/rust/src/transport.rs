@@ -16,9 +16,6 @@ use crate::retry_after::retry_after;
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 /// Error codes of a 400 for a body that reached the node too late or incompletely. Nothing was changed.
 const TRANSIT_CODES: [&str; 2] = ["slow_body", "broken_body"];
-/// Codes of other failures that guarantee that nothing was changed. So does every 507.
-const UNCHANGED_CODES: [&str; 5] =
-    ["no_leader", "overloaded", "not_recorded", "not_yet_supported", "token_rate_limited"];
 
 /// A failed attempt: there was no response, or an error response that load or an outage may have caused.
 pub(crate) struct Failure {
@@ -140,16 +137,12 @@ fn status_failure(endpoint: &str, response: &Response) -> Failure {
     // The node logs each 5xx with this id.
     let id = header("x-request-id").map(|id| format!(" (request {id})")).unwrap_or_default();
     let message = format!("tallykeep at {endpoint} returned {status}: {detail}{id}");
-    let is_unchanged = code
-        .as_deref()
-        .is_some_and(|code| UNCHANGED_CODES.contains(&code) || TRANSIT_CODES.contains(&code));
     let error = Error::from_status(message, status, code).with_detail(detail);
     if status == 507 {
         return Failure { error, retry: Retry::Nowhere };
     }
     let wait = header("retry-after").and_then(|value| retry_after(value, SystemTime::now()));
-    let error = error.retryable().with_unknown_outcome(!is_unchanged);
-    Failure { error, retry: Retry::After(wait.unwrap_or_default()) }
+    Failure { error: error.retryable(), retry: Retry::After(wait.unwrap_or_default()) }
 }
 
 /// Returns true if the endpoint is not a trusted tallykeep node: it does not speak HTTP or TLS, or its certificate is

@@ -7,11 +7,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::{Value, json};
 use tallykeep_client::{
     Builder, Check, Client, Cost, Fallback, FeedPage, Filter, Limit, OnExpiry, Payment, Period,
-    Query,
+    Query, Reason,
 };
 
 use crate::fake::{FakeNode, Reply, dead_endpoint, problem};
 use crate::nodes::Cluster;
+use crate::unbilled::Unbilled;
 use crate::wait::wait_for;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -52,7 +53,7 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
         let decision = client.check(Check::new(ACME, "api").cost([("a", 150)])).await.unwrap();
         assert_eq!((decision.allowed, decision.balance), (true, Some(balance)));
     }
-    assert_eq!(local.list_grants(ACME, "api").await.unwrap()["grants"][0]["balance"], 300);
+    assert_eq!(local.query_grants(&[]).await.unwrap()["grants"][0]["balance"], 300);
     let lowered = local.revoke_grant(ACME, "api", "pi_1", 400).await.unwrap();
     assert_eq!([&lowered["removed"], &lowered["balance"]], [100, 200]);
     assert_eq!(local.revoke_grant(ACME, "api", "pi_1", 0).await.unwrap()["state"], "revoked");
@@ -63,8 +64,18 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
     assert!(!local.check(Check::new(ACME, "api")).await.unwrap().allowed);
     assert_eq!(read_totals(&local, ACME).await, [300, 7]);
     let refund = local.refund(ACME, "api", [("a", 230)], None).await.unwrap();
-    assert_eq!(refund.metered["a"], Payment { allowance: 30, credits: 200, overage: 0 });
-    assert_eq!(local.list_grants(ACME, "api").await.unwrap()["returned"]["a"], 200);
+    assert_eq!(
+        refund.metered["a"],
+        Payment {
+            allowance: 30,
+            credits: 200,
+            overage: 0,
+            expired: 0,
+            revoked: 200,
+            unrefunded: 0
+        }
+    );
+    assert_eq!(local.list_grants(ACME, "api").await.unwrap()["grants"], json!([]));
     assert_eq!(
         local.refund(ACME, "api", [("b", 2)], Some(start_ms - 1)).await.unwrap().refunded,
         2
@@ -85,44 +96,29 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
         // The first check after the kill may be sent on the dead connection. The client never bills such a check,
         // because the node might already have counted it. A cost of 0 keeps the totals the same either way.
         client.check(Check::new("other", "api").cost(0)).await.unwrap();
+        let reserve = async |cost: Cost| {
+            let check = Check::new("r", "api").cost(cost);
+            client.reserve(check, LONG, OnExpiry::Release).await.unwrap().reservation.unwrap()
+        };
         for (reserved, actual) in [
             (Cost::All(5), Cost::All(1)),
             (5.into(), [("a", 2)].into()),
             ([("a", 5), ("b", 5)].into(), 4.into()),
             ([("a", 8), ("b", 5)].into(), [("b", 9)].into()),
+            ([("a", 1)].into(), 3.into()),
         ] {
-            let id = client
-                .reserve(Check::new("r", "api").cost(reserved), LONG, OnExpiry::Release)
-                .await
-                .unwrap()
-                .reservation;
-            let id = id.unwrap().into_id();
-            for _ in 0..2 {
-                client.reservation(&id).commit(actual.clone()).await.unwrap();
-            }
+            reserve(reserved).await.commit(actual).await.unwrap();
         }
-        let id = client
-            .reserve(Check::new("r", "api").cost([("a", 1)]), LONG, OnExpiry::Release)
-            .await
-            .unwrap()
-            .reservation;
-        let id = id.unwrap().into_id();
-        let error = client.reservation(&id).commit(Cost::from([("b", 1)])).await.unwrap_err();
-        assert_eq!(error.code(), Some("unknown_limit"));
-        client.reservation(&id).commit(Cost::All(3)).await.unwrap();
-        let reserve = async |cost: Cost| {
-            let check = Check::new("r", "api").cost(cost);
-            client.reserve(check, LONG, OnExpiry::Release).await.unwrap().reservation.unwrap()
-        };
+        let rejected = reserve([("a", 1)].into()).await.commit(Cost::from([("b", 1)])).await;
+        assert_eq!(rejected.unwrap_err().code(), Some("unknown_limit"));
         reserve(3.into()).await.release().await.unwrap();
-        reserve(3.into()).await.into_id();
+        assert_eq!(reserve(3.into()).await.into_id(), "local");
 
         // The limits `a` and `b` are reserved with different costs, so committing one number for both is ambiguous.
-        // That commit must fail, and leave the reservation open for a second commit.
-        let id = reserve([("a", 5), ("b", 0)].into()).await.into_id();
-        let error = client.reservation(&id).commit(Cost::All(4)).await.unwrap_err();
+        let uneven = || reserve([("a", 5), ("b", 0)].into());
+        let error = uneven().await.commit(Cost::All(4)).await.unwrap_err();
         assert_eq!((error.status(), error.code()), (Some(400), Some("invalid_field")));
-        client.reservation(&id).commit(None).await.unwrap();
+        uneven().await.commit(None).await.unwrap();
 
         // Dropping a reservation must bill the cost passed to `record`, even on a thread without a Tokio runtime.
         let checks =
@@ -139,7 +135,7 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
     assert!(check([("b", 1)].into()).await.allowed);
     assert!(check([("a", 0), ("b", 1)].into()).await.allowed);
     local.reset("c", "api", None).await.unwrap_err();
-    assert!(!check(0.into()).await.allowed);
+    assert_eq!(check(0.into()).await.reason, Some(Reason::Outage));
     assert!(allow.check(Check::new("c", "api").cost(1_000)).await.unwrap().allowed);
 
     cluster.call("start 1").await;
@@ -233,30 +229,12 @@ async fn usage_allowed_during_an_outage_is_resent_to_the_cluster_without_double_
     );
 }
 
-/// The client logs each charge that it could not deliver. This logger adds up the costs of those charges. It counts
-/// only the limiter type `lost`, so that other tests in this process do not affect the sum.
-struct LostUsage(Mutex<u64>);
-
-impl log::Log for LostUsage {
-    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
-        metadata.target() == "tallykeep::usage"
-    }
-
-    fn log(&self, record: &log::Record<'_>) {
-        let charge: Value = serde_json::from_str(&record.args().to_string()).unwrap_or_default();
-        if self.enabled(record.metadata()) && charge["type"] == "lost" {
-            *self.0.lock().unwrap() += charge["cost"].as_u64().unwrap();
-        }
-    }
-
-    fn flush(&self) {}
-}
-
 #[test]
 fn undelivered_usage_is_logged_on_buffer_overflow_and_runtime_shutdown() {
-    static LOST: LostUsage = LostUsage(Mutex::new(0));
-    log::set_logger(&LOST).unwrap();
-    log::set_max_level(log::LevelFilter::Error);
+    let unbilled = Unbilled::capture();
+    let sum_lost = || -> u64 {
+        unbilled.find(r#""type":"lost""#).iter().map(|one| one["cost"].as_u64().unwrap()).sum()
+    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let client = Client::builder([dead_endpoint().await]).timeout(LONG);
@@ -265,7 +243,7 @@ fn undelivered_usage_is_logged_on_buffer_overflow_and_runtime_shutdown() {
             client.check(Check::new(&index.to_string(), "lost")).await.unwrap();
         }
     });
-    assert_eq!(*LOST.0.lock().unwrap(), 3);
+    assert_eq!(sum_lost(), 3);
     drop(runtime);
-    assert_eq!(*LOST.0.lock().unwrap(), 100_003);
+    assert_eq!(sum_lost(), 100_003);
 }

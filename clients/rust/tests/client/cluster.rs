@@ -116,8 +116,9 @@ async fn assert_limits_are_enforced(cluster: &Cluster, client: &Client) {
     let reserved = reserve().await.unwrap();
     assert_eq!((reserved.decision.allowed, reserved.decision.remaining), (true, 1));
     assert!(reserve().await.unwrap().reservation.is_none());
-    let id = reserved.reservation.unwrap().into_id();
-    client.reservation(&id).extend(minute).await.unwrap();
+    let reservation = reserved.reservation.unwrap();
+    reservation.extend(minute).await.unwrap();
+    let id = reservation.into_id();
     for _ in 0..2 {
         client.reservation(&id).commit(Cost::from([("tokens", 1)])).await.unwrap();
     }

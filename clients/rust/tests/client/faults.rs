@@ -18,6 +18,7 @@ use crate::wait::wait_for;
 const LIMIT: Limit = Limit::new(100, 60_000);
 const ALLOWED_DECISION: Decision = Decision {
     allowed: true,
+    reason: None,
     limit: 100,
     remaining: 95,
     reset_time_ms: 1_634_567_890_000,

@@ -12,6 +12,7 @@ mod reservations;
 mod scenarios;
 #[cfg(feature = "rustls")]
 mod tls;
+mod unbilled;
 #[path = "../../../../tests/support/vectors.rs"]
 mod vectors;
 mod wait;

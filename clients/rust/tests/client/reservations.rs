@@ -6,10 +6,11 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tallykeep_client::{Check, Client, Cost, Fallback, OnExpiry, Reservation};
+use tallykeep_client::{Check, Client, Cost, ErrorKind, Fallback, OnExpiry, Reservation};
 use tokio::runtime::{self, Runtime};
 
 use crate::fake::{FakeNode, ReceivedRequest, Reply, problem};
+use crate::unbilled::Unbilled;
 use crate::wait::wait_for;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -58,50 +59,50 @@ fn commit(id: &str, cost: Value) -> Value {
     json!({"reservation": id, "action": "commit", "cost": cost})
 }
 
+fn fail(id: &str, cost: Value) -> Value {
+    json!({"reservation": id, "action": "commit", "cost": cost, "failed": true})
+}
+
 fn release(id: &str) -> Value {
     json!({"reservation": id, "action": "release"})
 }
 
 #[tokio::test]
 async fn reservation_commits_its_recorded_cost_unless_the_caller_gives_an_explicit_cost() {
-    let named = || Cost::from([("a", 50), ("b", 60)]);
     let parts = vec![[("a", 1), ("c", 2)].into(), [("a", 3)].into()];
-    for (reserved, recorded, committed, dropped) in [
-        (Cost::All(5), vec![], Value::Null, Value::Null),
-        (Cost::All(5), vec![Cost::All(1), Cost::All(2)], json!(2), json!(2)),
-        (Cost::All(5), vec![[("a", 1)].into()], json!({"a": 1}), json!({"a": 1})),
-        (named(), vec![], Value::Null, json!({"a": 0, "b": 0})),
-        (named(), vec![Cost::All(0)], json!(0), json!(0)),
-        (named(), parts, json!({"a": 3, "c": 2}), json!({"a": 3, "b": 0, "c": 2})),
+    for (recorded, cost) in [
+        (vec![], Value::Null),
+        (vec![Cost::All(1), Cost::All(2)], json!(2)),
+        (parts, json!({"a": 3, "c": 2})),
     ] {
         let (node, client) = start(|_, _| None).await;
         let prepare = async |id| {
-            let mut reservation = reserve(&client, id, reserved.clone()).await;
+            let mut reservation = reserve(&client, id, [("a", 50), ("b", 60)]).await;
             recorded.iter().for_each(|cost| reservation.record(cost.clone()));
             reservation
         };
         prepare("explicit").await.commit(Cost::All(9)).await.unwrap();
         prepare("released").await.release().await.unwrap();
         prepare("committed").await.commit(None).await.unwrap();
-        drop(client.reservation(&prepare("handed over").await.into_id()));
+        client.reservation(&prepare("handed over").await.into_id()).into_id();
         drop(prepare("dropped").await);
         let expected = [
             commit("explicit", json!(9)),
             release("released"),
-            commit("committed", committed),
-            commit("dropped", dropped),
+            commit("committed", cost.clone()),
+            fail("dropped", cost),
         ];
         assert_eq!(read_settlements(&node, &client).await, expected);
     }
 }
 
 #[tokio::test]
-async fn dropping_a_reservation_of_several_checks_commits_a_cost_of_zero_for_every_named_limit() {
+async fn dropping_a_reservation_of_several_checks_commits_it_as_failed() {
     let (node, client) = start(|_, _| None).await;
     let check = || Check::new("a", "t");
     let checks = [check().cost([("a", 5)]), check().cost(2), check().cost([("b", 5)]), check()];
     drop(client.reserve_all(&checks, LONG, OnExpiry::Charge).await.unwrap());
-    assert_eq!(read_settlements(&node, &client).await, [commit("list", json!({"a": 0, "b": 0}))]);
+    assert_eq!(read_settlements(&node, &client).await, [fail("list", Value::Null)]);
     let sent = node.requests()[0].items("reservations").remove(0);
     assert_eq!((&sent["ttlMs"], &sent["onExpiry"]), (&json!(60_000), &json!("charge")));
 }
@@ -125,7 +126,7 @@ async fn reservation_is_committed_when_a_thread_without_a_tokio_runtime_panics()
         panic!("the call has failed");
     });
     assert!(worker.join().is_err());
-    assert_eq!(read_settlements(&node, &client).await, [commit("a", json!(3))]);
+    assert_eq!(read_settlements(&node, &client).await, [fail("a", json!(3))]);
 }
 
 #[test]
@@ -140,7 +141,7 @@ fn reservation_can_be_settled_after_its_tokio_runtime_has_shut_down() {
         drop(moved);
         read_settlements(&node, &client).await
     });
-    assert_eq!(settlements, [release("orphan"), commit("moved", Value::Null)]);
+    assert_eq!(settlements, [release("orphan"), fail("moved", Value::Null)]);
 }
 
 #[tokio::test]
@@ -214,4 +215,90 @@ async fn flood_of_checks_does_not_delay_committing_a_reservation() {
     while client.check(Check::new("a", "t")).now_or_never().is_none() {}
     client.reservation("a").commit(None).await.unwrap();
     assert!(hanging.iter().all(|check| !check.is_finished()));
+}
+
+#[tokio::test]
+async fn renewal_survives_an_outage_and_ends_with_its_handle_or_a_rejection() {
+    let (node, client) = start(|_, request| {
+        let left =
+            |ms: u64| Reply::Complete(200, String::new(), json!({"expiresInMs": ms}).to_string());
+        Some(match request.path.strip_prefix("/reservations/")?.strip_suffix("/extend")? {
+            "outage" => problem(503, "no_leader", "retry-after: 3600\r\n"),
+            "expired" => problem(409, "reservation_expired", ""),
+            "long" => left(3_600_000),
+            _ => left(1),
+        })
+    })
+    .await;
+    let count_renewals = |id: &str| {
+        let path = format!("/reservations/{id}/extend");
+        node.requests().iter().filter(|one| one.path == path && one.body == "{}").count()
+    };
+    let reserve_for = async |id, ttl_ms| {
+        let ttl = Duration::from_millis(ttl_ms);
+        let reserved = client.reserve(Check::new(id, "t"), ttl, OnExpiry::Release).await;
+        reserved.unwrap().reservation.unwrap()
+    };
+    reserve_for("committed", 1).await.commit(None).await.unwrap();
+    reserve_for("queued", 1).await.into_id();
+    let disabled = Client::builder([&node.endpoint]).renew_reservations(false).build().unwrap();
+    let _running = [
+        disabled.reservation("disabled"),
+        client.reservation("worker"),
+        reserve_for("outage", 1).await,
+        reserve_for("expired", 1).await,
+        reserve_for("long", 1).await,
+        reserve_for("early", 3_600_000).await,
+    ];
+    let shortened = reserve_for("shortened", 3_600_000).await;
+    shortened.extend(Duration::from_millis(1)).await.unwrap();
+    for id in ["worker", "outage", "shortened"] {
+        wait_for(&format!("{id} is renewed"), async || count_renewals(id) >= 3).await;
+    }
+    assert_eq!(["expired", "long"].map(count_renewals), [1; 2]);
+    assert_eq!(["committed", "queued", "disabled", "early"].map(count_renewals), [0; 4]);
+}
+
+#[tokio::test]
+async fn rejected_commit_is_logged_with_its_customer_and_costs() {
+    let unbilled = Unbilled::capture();
+    for (status, code, may_be_billed) in
+        [(404, "unknown_reservation", true), (400, "unknown_limit", false)]
+    {
+        let (_node, client) =
+            start(move |index, _| (index > 0).then(|| problem(status, code, ""))).await;
+        let id = format!("customer of {code}");
+        reserve(&client, &id, 800).await.record(40);
+        assert!(client.flush().await);
+        let mut expected = fail(&id, json!(40));
+        expected["reserved"] = json!([{"type": "t", "identifier": id, "cost": 800}]);
+        expected["reason"] = format!("tallykeep returned {status}: detail of {code}").into();
+        expected["mayBeBilled"] = may_be_billed.into();
+        assert_eq!(unbilled.find(&id), [expected, fail(&id, json!(40))]);
+    }
+}
+
+#[test]
+fn commit_in_flight_at_runtime_shutdown_is_logged_as_possibly_billed() {
+    let unbilled = Unbilled::capture();
+    runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let (node, client) = start(|_, _| Some(Reply::Hang)).await;
+        drop(client.reservation("unanswered"));
+        wait_for("the commit is sent", async || !node.requests().is_empty()).await;
+    });
+    assert_eq!(unbilled.find("unanswered")[0]["mayBeBilled"], true);
+}
+
+#[tokio::test]
+async fn handle_made_from_the_id_local_reports_that_it_cannot_bill() {
+    let unbilled = Unbilled::capture();
+    let (node, client) = start(|_, _| None).await;
+    let error = client.reservation("local").commit(None).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Argument);
+    client.reservation("local").record([("frames", 7)]);
+    assert_eq!(unbilled.find("frames")[0]["reason"], error.to_string());
+    let reservation = client.reservation("local");
+    reservation.extend(LONG).await.unwrap();
+    reservation.release().await.unwrap();
+    assert!(node.requests().is_empty());
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{
-    Check, Client, Cost, Decision, ErrorKind, Filter, Limit, NewEntry, OnExpiry, Query,
-    Reservation, Result,
+    Check, Client, Cost, Decision, ErrorKind, Filter, Limit, LimitDecision, NewEntry, OnExpiry,
+    Query, Reservation, Result,
 };
 
 use crate::nodes::Cluster;
@@ -19,8 +19,14 @@ const LONG: Duration = Duration::from_secs(60);
 /// Runs the steps of a scenario for one identifier. Stores each reservation by name, so that later steps can use it.
 struct Caller<'a> {
     client: &'a Client,
+    /// The client of a queue's worker.
+    worker: Client,
     identifier: &'a str,
     reservations: BTreeMap<String, Reservation>,
+    /// The id of each named reservation, which outlasts its handle.
+    ids: BTreeMap<String, String>,
+    /// The names of the reservations that a step hands over. They keep no handle, because that would be a scope.
+    queued: Vec<&'a str>,
 }
 
 fn list(value: &Value) -> &[Value] {
@@ -40,8 +46,20 @@ fn parse_check<'a>(args: &'a Value, identifier: &'a str) -> Check<'a> {
 }
 
 fn describe(decision: &Decision) -> Value {
+    let describe_limit = |limit: &LimitDecision| {
+        json!({
+            "name": limit.name,
+            "allowed": limit.allowed,
+            "reason": limit.reason,
+            "remaining": limit.remaining,
+            "held": limit.held,
+            "skipped": limit.skipped,
+        })
+    };
     json!({
         "allowed": decision.allowed,
+        "reason": decision.reason,
+        "limits": decision.limits.iter().map(describe_limit).collect::<Vec<_>>(),
         "limit": decision.limit,
         "remaining": decision.remaining,
         "balance": decision.balance,
@@ -66,8 +84,18 @@ fn is_match(actual: &Value, expected: &Value) -> bool {
 }
 
 impl<'a> Caller<'a> {
-    fn new(client: &'a Client, identifier: &'a str) -> Self {
-        Self { client, identifier, reservations: BTreeMap::new() }
+    fn new(cluster: &Cluster, client: &'a Client, identifier: &'a str, steps: &'a Value) -> Self {
+        let worker = cluster.builder().timeout(LONG).build().unwrap();
+        let handed_over = list(steps).iter().filter(|step| step["call"] == "handOver");
+        let queued = handed_over.map(|step| step["on"].as_str().unwrap()).collect();
+        Self {
+            client,
+            worker,
+            identifier,
+            reservations: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            queued,
+        }
     }
 
     async fn run(&mut self, step: &Value) {
@@ -88,27 +116,38 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Runs a scenario step on the stored reservation `name`. `commit` and `release` consume the `Reservation`, so this
-    /// method stores a new handle with the same id for later steps.
-    async fn settle(&mut self, name: &str, step: &Value) -> Result<()> {
-        let (held, cost) =
-            (self.reservations.get_mut(name).unwrap(), parse_cost(&step["args"]["cost"]));
-        if step["call"] == "record" {
-            held.record(cost.unwrap());
-            return Ok(());
+    fn store(&mut self, name: &str, reservation: Reservation) {
+        self.ids.insert(name.to_owned(), reservation.id().to_owned());
+        if self.queued.contains(&name) {
+            reservation.into_id();
+        } else {
+            self.reservations.insert(name.to_owned(), reservation);
         }
-        let handle = self.client.reservation(held.id());
-        let reservation = std::mem::replace(held, handle);
+    }
+
+    /// Runs a scenario step on the reservation `name`. If it has no handle, the worker makes one from its id.
+    async fn settle(&mut self, name: &str, step: &Value) -> Result<()> {
+        let stored = self.reservations.remove(name);
+        let mut reservation = stored.unwrap_or_else(|| self.worker.reservation(&self.ids[name]));
+        for inner in step["steps"].as_array().into_iter().flatten() {
+            Box::pin(self.run(inner)).await;
+        }
+        let cost = parse_cost(&step["args"]["cost"]);
         match step["call"].as_str().unwrap() {
-            "commit" | "finish" => reservation.commit(cost).await,
-            "release" => reservation.release().await,
+            "record" => {
+                reservation.record(cost.unwrap());
+                self.store(name, reservation);
+            }
+            "handOver" => self.store(step["as"].as_str().unwrap(), reservation),
+            "commit" | "finish" => reservation.commit(cost).await?,
+            "release" => reservation.release().await?,
             "fail" => {
                 drop(reservation);
-                assert!(self.client.flush().await);
-                Ok(())
+                assert!(self.client.flush().await && self.worker.flush().await);
             }
             other => panic!("unknown call {other}"),
         }
+        Ok(())
     }
 
     async fn call(&mut self, step: &Value) -> Result<Value> {
@@ -128,21 +167,35 @@ impl<'a> Caller<'a> {
             "checkAll" => describe(&client.check_all(&checks).await?),
             "charge" => describe(&client.charge(check, args["time"].as_u64()).await?),
             call @ ("reserve" | "reserveAll") => {
+                let ttl = args["ttlMs"].as_u64().map_or(LONG, Duration::from_millis);
                 let reserved = match call {
-                    "reserve" => client.reserve(check, LONG, OnExpiry::Release).await?,
-                    _ => client.reserve_all(&checks, LONG, OnExpiry::Release).await?,
+                    "reserve" => client.reserve(check, ttl, OnExpiry::Release).await?,
+                    _ => client.reserve_all(&checks, ttl, OnExpiry::Release).await?,
                 };
-                let name = step["as"].as_str().map(str::to_owned);
-                self.reservations.extend(name.zip(reserved.reservation));
+                if let Some((name, reservation)) = step["as"].as_str().zip(reserved.reservation) {
+                    self.store(name, reservation);
+                }
                 describe(&reserved.decision)
+            }
+            "sleep" => {
+                tokio::time::sleep(Duration::from_millis(args["durationMs"].as_u64().unwrap()))
+                    .await;
+                Value::Null
             }
             "reset" => json!(client.reset(identifier, text("type"), args["limit"].as_str()).await?),
             "refund" => {
                 let (amount, time_ms) =
                     (parse_cost(&args["amount"]).unwrap(), args["time"].as_u64());
                 let refund = client.refund(identifier, text("type"), amount, time_ms).await?;
-                let metered = refund.metered.iter();
-                let metered = metered.map(|(name, paid)| (name, json!({"credits": paid.credits})));
+                let metered = refund.metered.iter().map(|(name, paid)| {
+                    let parts = json!({
+                        "credits": paid.credits,
+                        "expired": paid.expired,
+                        "revoked": paid.revoked,
+                        "unrefunded": paid.unrefunded,
+                    });
+                    (name, parts)
+                });
                 json!({"refunded": refund.refunded, "metered": metered.collect::<BTreeMap<_, _>>()})
             }
             "queryUsage" => {
@@ -155,9 +208,7 @@ impl<'a> Caller<'a> {
             "revokeGrant" => client.revoke_grant(identifier, text("type"), text("id"), 0).await?,
             "listGrants" => client.list_grants(identifier, text("type")).await?,
             "getTerms" => client.get_terms(identifier, text("type")).await?,
-            "changeTerms" => {
-                client.change_terms(identifier, text("type"), json!({"plan": args["plan"]})).await?
-            }
+            "changeTerms" => client.change_terms(identifier, text("type"), args.clone()).await?,
             "log" => {
                 let entry = NewEntry::new(text("type"), text("action")).user_id(identifier);
                 json!(client.log(&entry).await?)
@@ -178,7 +229,7 @@ impl<'a> Caller<'a> {
 async fn lose_leader(cluster: &Cluster, client: &Client, identifier: &str, step: &Value) {
     let [callers, rounds] = ["callers", "rounds"].map(|name| step["args"][name].as_u64().unwrap());
     let run_rounds = async |rounds| {
-        let mut caller = Caller::new(client, identifier);
+        let mut caller = Caller::new(cluster, client, identifier, &step["steps"]);
         for step in (0..rounds).flat_map(|_| list(&step["steps"])) {
             caller.run(step).await;
         }
@@ -206,7 +257,7 @@ async fn rate_limit_billing_and_audit_calls_return_the_results_listed_in_scenari
     // the JSON parser does not preserve the file's order.
     scenarios.sort_by_key(|(_, steps)| list(steps).iter().any(|step| step["call"] == "loseLeader"));
     for (name, steps) in scenarios {
-        let mut caller = Caller::new(&client, name);
+        let mut caller = Caller::new(&cluster, &client, name, steps);
         for step in list(steps) {
             match step["call"].as_str() {
                 Some("loseLeader") => lose_leader(&cluster, &client, name, step).await,

@@ -65,7 +65,7 @@ fn settling_a_reservation_twice_adjusts_the_local_count_once() {
             let mut counts = Counts::default();
             assert_eq!(reserve(&mut counts, "r", &limit, 6, 0).remaining, 4);
             for _ in 0..2 {
-                counts.settle("r", Some(&actual_cost.into()), 0).unwrap();
+                counts.settle("r", Some(&actual_cost.into()), 0);
                 assert_eq!(decide(&mut counts, "a", &limit, 0, 0).remaining, remaining);
             }
         }
@@ -78,7 +78,7 @@ fn releasing_an_old_reservation_does_not_refund_capacity_used_by_later_checks() 
         let mut counts = Counts::default();
         assert!(reserve(&mut counts, "r", &limit, 10, 0).allowed);
         assert!(decide(&mut counts, "a", &limit, 10, 10_000).allowed);
-        counts.settle("r", Some(&0.into()), 10_000).unwrap();
+        counts.settle("r", Some(&0.into()), 10_000);
         assert!(!decide(&mut counts, "a", &limit, 1, 10_000).allowed);
     }
 }
@@ -89,10 +89,25 @@ fn reservation_occupies_one_concurrency_slot_until_settled_or_expired() {
         (Counts::default(), Limit { requests: 1, ..limit_with(Algorithm::Concurrency) });
     assert!(reserve(&mut counts, "first", &limit, 500, 0).allowed);
     assert!(!reserve(&mut counts, "second", &limit, 1, 0).allowed);
-    counts.settle("first", Some(&700.into()), 0).unwrap();
+    counts.settle("first", Some(&700.into()), 0);
     assert!(reserve(&mut counts, "third", &limit, 1, 0).allowed);
     assert!(!reserve(&mut counts, "fourth", &limit, 1, 4_999).allowed);
     assert!(reserve(&mut counts, "fifth", &limit, 1, 5_000).allowed);
+}
+
+#[test]
+fn renewal_keeps_only_its_own_local_slot_and_never_shortens_the_ttl() {
+    let mut counts = Counts::default();
+    let limit = Limit { requests: 2, ..limit_with(Algorithm::Concurrency) };
+    assert!(reserve(&mut counts, "abandoned", &limit, 1, 0).allowed);
+    assert!(reserve(&mut counts, "renewed", &limit, 1, 4_000).allowed);
+    assert_eq!(counts.extend("abandoned", None, 6_500), None);
+    assert_eq!(counts.extend("renewed", None, 6_500), Some(5_000));
+    assert_eq!(decide(&mut counts, "a", &limit, 0, 11_000).remaining, 1);
+    counts.settle("abandoned", None, 11_000);
+    counts.extend("renewed", Some(60_000), 11_000);
+    assert_eq!(counts.extend("renewed", None, 12_000), Some(59_000));
+    assert_eq!(decide(&mut counts, "a", &limit, 0, 70_000).remaining, 1);
 }
 
 #[test]

@@ -45,6 +45,15 @@ fn retry_after_header_is_parsed_as_seconds_or_a_date() {
 }
 
 #[test]
+fn error_response_may_have_been_applied_as_listed_in_vectors_json() {
+    for case in vectors::cases("may_have_been_applied") {
+        let status = serde_json::from_value(case["status"].clone()).unwrap();
+        let error = Error::from_status("", status, case["code"].as_str().map(str::to_owned));
+        assert_eq!(error.may_be_applied(), case["may_have_been_applied"], "{case}");
+    }
+}
+
+#[test]
 fn client_stops_assuming_an_outage_after_5_s_unless_a_recovery_probe_is_in_flight() {
     let (mut outage, start) = (Outage::default(), Instant::now());
     let at = |ms| start + Duration::from_millis(ms);

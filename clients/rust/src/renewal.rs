@@ -1,0 +1,100 @@
+//! Extends reservations, and renews them while their handles exist.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use crate::calls::Calls;
+use crate::error::Result;
+use crate::reservation::Location;
+
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// How long a reservation is renewed, so that work that hangs does not keep its hold forever.
+const RENEWAL_TIME_MAX: Duration = Duration::from_hours(24);
+
+/// Controls the task that renews a reservation. Dropping it ends the task.
+pub(crate) struct Renewal {
+    due: watch::Sender<Instant>,
+}
+
+impl Renewal {
+    /// Starts to renew a reservation that had the time `left` at the instant `since`.
+    pub(crate) fn start(
+        calls: Arc<Calls>,
+        runtime: &Handle,
+        location: Location,
+        since: Instant,
+        left: Duration,
+    ) -> Self {
+        let (sender, mut receiver) = watch::channel(schedule(since, left));
+        runtime.spawn(async move {
+            loop {
+                let due = *receiver.borrow_and_update();
+                tokio::select! {
+                    biased;
+                    changed = receiver.changed() => if changed.is_err() { return },
+                    () = renew(&calls, &location, due, since + RENEWAL_TIME_MAX) => return,
+                }
+            }
+        });
+        Self { due: sender }
+    }
+
+    /// Moves the next renewal, after the application has changed the expiry.
+    pub(crate) fn reschedule(&self, since: Instant, left: Duration) {
+        self.due.send_replace(schedule(since, left));
+    }
+}
+
+fn schedule(since: Instant, left: Duration) -> Instant {
+    since + (left / 2).clamp(INTERVAL_MIN, RENEWAL_TIME_MAX)
+}
+
+/// Renews a reservation from `due` until `end`, or until the cluster rejects that.
+async fn renew(calls: &Calls, location: &Location, mut due: Instant, end: Instant) {
+    let mut backoff = INTERVAL_MIN;
+    while due < end {
+        sleep_until(due).await;
+        let sent_at = Instant::now();
+        // Most tasks end before their first request, and need no memory for it.
+        match Box::pin(extend(calls, location, None)).await {
+            Ok(left) => (due, backoff) = (schedule(sent_at, left), INTERVAL_MIN),
+            Err(error) if error.is_outage() => {
+                due = Instant::now() + backoff;
+                backoff = BACKOFF_MAX.min(backoff * 2);
+            }
+            Err(error) => return log::debug!("a reservation is no longer renewed: {error}"),
+        }
+    }
+}
+
+/// Sets a reservation to expire in `ttl_ms` or, without one, renews it. Returns the time that is left.
+pub(crate) async fn extend(
+    calls: &Calls,
+    location: &Location,
+    ttl_ms: Option<u64>,
+) -> Result<Duration> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Extended {
+        expires_in_ms: u64,
+    }
+    calls.check_process()?;
+    let left_ms = match location {
+        Location::Cluster(id) => {
+            let response = calls.send_single(&calls.api.extend(id, ttl_ms), None).await?;
+            Some(response.json::<Extended>()?.expires_in_ms)
+        }
+        Location::Fallback { key, .. } => {
+            calls.local.counts().extend(key, ttl_ms, calls.local.now_ms())
+        }
+        Location::Lost => None,
+    };
+    // A local reservation that holds nothing needs no further renewal.
+    Ok(left_ms.map_or(Duration::MAX, Duration::from_millis))
+}

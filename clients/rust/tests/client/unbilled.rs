@@ -1,0 +1,39 @@
+//! Captures the usage that clients log because they could not bill it.
+
+use std::sync::{Mutex, Once};
+
+use serde_json::Value;
+
+/// The logger of this process. Tests share it, so each must select its own lines.
+pub(crate) struct Unbilled(Mutex<Vec<String>>);
+
+impl Unbilled {
+    pub(crate) fn capture() -> &'static Self {
+        static LOGGER: Unbilled = Unbilled(Mutex::new(Vec::new()));
+        static INSTALL: Once = Once::new();
+        INSTALL.call_once(|| log::set_logger(&LOGGER).unwrap());
+        log::set_max_level(log::LevelFilter::Error);
+        &LOGGER
+    }
+
+    /// Returns the lines that contain `text`.
+    pub(crate) fn find(&self, text: &str) -> Vec<Value> {
+        let lines = self.0.lock().unwrap();
+        let found = lines.iter().filter(|line| line.contains(text));
+        found.map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+}
+
+impl log::Log for Unbilled {
+    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
+        matches!(metadata.target(), "tallykeep::usage" | "tallykeep::settlement")
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        if self.enabled(record.metadata()) {
+            self.0.lock().unwrap().push(record.args().to_string());
+        }
+    }
+
+    fn flush(&self) {}
+}
