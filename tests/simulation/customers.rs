@@ -1,10 +1,11 @@
-//! Billing clients. They grant credits, debit, reserve and refund for a few shared customers, and record what the cluster
-//! acknowledged. `invariants/billing.rs` compares those records with the statements and balances.
+//! Billing clients. They grant and revoke credits, debit, reserve and refund for a few shared customers, and record what
+//! the cluster acknowledged. `invariants/billing.rs` compares those records with the statements and balances.
 //!
 //! Billing periods end at midnight, and each run starts twelve seconds before midnight. The first billing period
 //! therefore usually ends while faults are being injected.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,10 +17,11 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use tallykeep_machine::format::{RESERVATION_KEPT_MS, RESERVATION_LATE_MS};
 use tallykeep_machine::{
     ChangeGrant, Check, CheckAll, CheckLimits, GrantAction, IdempotencyKey, Namespace, NewGrant,
-    Operation, Outcome, Refund, RefundScope, Rejection, Reserve, SetPlan, SetPolicy, SetTerms,
-    Settle, Settlement,
+    NewReservation, Operation, Outcome, Refund, RefundScope, Rejection, Reserve, SetPlan,
+    SetPolicy, SetTerms, Settle, Settlement,
 };
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, OnExpiry};
@@ -43,15 +45,20 @@ const RESERVATION_TTL_MS: u64 = 1_000;
 /// The longest time between a reservation and its settlement. It exceeds `RESERVATION_TTL_MS`, so some reservations are
 /// committed after they have expired.
 const JOB_MS_MAX: u64 = 1_500;
+/// The longest lifetime of a grant that expires. It is short, so that some grants expire during a job.
+const GRANT_TTL_MS_MAX: u64 = 4_000;
+/// The number of each customer's charges that are refunded after all grants have been revoked.
+const FINAL_REFUNDS: u64 = 3;
 /// The lifetime of the clients' idempotency keys. Setting a lifetime makes the cluster remember denials too, so a retry
 /// always returns the original outcome.
 const KEY_TTL_MS: u64 = 3_600_000;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+const NO_RESPONSE: &str = "a billing request gets no response";
 
 /// A subscription plan. `allowance` is the usage included in each billing period. It is small, so that customers
 /// usually exhaust it and then spend prepaid credits.
 pub struct BillingPlan {
-    name: &'static str,
+    pub name: &'static str,
     pub allowance: u64,
     /// Whether requests are still allowed after the allowance and the credits are used up.
     pub is_soft: bool,
@@ -87,11 +94,30 @@ impl Customer {
             limits: CheckLimits::Policy(POLICY.to_owned()),
         }
     }
+
+    fn change_grant(&self, id: &str, action: GrantAction) -> Operation {
+        Operation::ChangeGrant(ChangeGrant {
+            namespace: namespace().id(),
+            type_: POLICY.to_owned(),
+            identifier: self.name.to_owned(),
+            id: id.to_owned(),
+            author: None,
+            action,
+        })
+    }
+}
+
+/// Returns a cost that names the limit, because a failed commit waives only named costs.
+fn named_cost(amount: u64) -> Cost {
+    Cost { by_name: BTreeMap::from([(LIMIT.to_owned(), amount)]), ..Cost::default() }
 }
 
 /// The running billing clients.
 pub struct BillingClients {
-    tasks: JoinSet<()>,
+    /// The client that acts before and after the faults.
+    operator: Client,
+    /// Each task returns its client's late jobs.
+    tasks: JoinSet<Vec<Job>>,
     stop: Arc<AtomicBool>,
 }
 
@@ -104,36 +130,65 @@ impl BillingClients {
             world: world.clone(),
             hosts: hosts.clone(),
             rng: StdRng::from_rng(&mut rng),
+            late_jobs: Vec::new(),
         };
-        new_client().sign_up_customers().await;
+        let mut operator = new_client();
+        operator.sign_up_customers().await;
 
         let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         for _ in 0..CLIENTS {
             tasks.spawn(new_client().run(stop.clone()));
         }
-        Self { tasks, stop }
+        Self { operator, tasks, stop }
     }
 
     /// Lets each client finish its current action, and stops it. Call this after the last fault.
     ///
     /// # Errors
     /// If a client is still retrying after [`RECOVERY_TIMEOUT`].
-    pub async fn stop(self) -> Result<(), String> {
+    pub async fn stop(&mut self) -> Result<(), String> {
         self.stop.store(true, Ordering::Relaxed);
-        if timeout(RECOVERY_TIMEOUT, self.tasks.join_all()).await.is_err() {
-            return Err("a billing request gets no response".to_owned());
-        }
+        let stopped = timeout(RECOVERY_TIMEOUT, mem::take(&mut self.tasks).join_all()).await;
+        self.operator.late_jobs = stopped.map_err(|_| NO_RESPONSE)?.concat();
         // Wait until the abandoned reservations have expired, and a tick has released their holds.
         sleep(Duration::from_millis(3 * RESERVATION_TTL_MS)).await;
         Ok(())
     }
+
+    /// Commits the late jobs, and then revokes all grants. Checks the bills after each step. Call this last, when the
+    /// cluster's clock is correct, because it skips several minutes.
+    ///
+    /// # Errors
+    /// If a request gets no response, or a bill is wrong.
+    pub async fn finish(self) -> Result<(), String> {
+        let mut operator = self.operator;
+        let (world, hosts) = (operator.world.clone(), operator.hosts.clone());
+        world.skip_time(&hosts, Duration::from_millis(RESERVATION_KEPT_MS + RESERVATION_LATE_MS));
+        billing::wait_for_removal_of_reservations(&hosts).await?;
+
+        timeout(RECOVERY_TIMEOUT, operator.commit_late_jobs()).await.map_err(|_| NO_RESPONSE)?;
+        billing::check(&world, &hosts).await?;
+        timeout(RECOVERY_TIMEOUT, operator.close_accounts()).await.map_err(|_| NO_RESPONSE)?;
+        billing::check(&world, &hosts).await
+    }
+}
+
+/// Work for which the cluster has acknowledged a reservation.
+#[derive(Clone)]
+struct Job {
+    customer: &'static Customer,
+    reservation: NewReservation,
+    /// The reserved cost, and the time of the reservation, which determines the billing period.
+    estimate: Charge,
 }
 
 struct Client {
     world: Arc<World>,
     hosts: Arc<Vec<Host>>,
     rng: StdRng,
+    /// The jobs to commit at the end of the run, more than five minutes after their reservations have expired.
+    late_jobs: Vec<Job>,
 }
 
 impl Client {
@@ -179,37 +234,81 @@ impl Client {
             }
         }
         for customer in &CUSTOMERS {
-            self.grant(customer).await;
+            self.grant(customer, None).await;
         }
     }
 
-    async fn run(mut self, stop: Arc<AtomicBool>) {
+    async fn run(mut self, stop: Arc<AtomicBool>) -> Vec<Job> {
         while !stop.load(Ordering::Relaxed) {
             let customer = &CUSTOMERS[self.rng.random_range(0..CUSTOMERS.len())];
             match self.rng.random_range(0..100) {
-                0..12 => self.grant(customer).await,
-                12..52 => self.debit(customer).await,
-                52..82 => self.run_job(customer).await,
+                0..8 => self.grant(customer, None).await,
+                8..20 => {
+                    let ttl_ms = self.rng.random_range(1..=GRANT_TTL_MS_MAX);
+                    self.grant(customer, Some(self.world.true_ms() + ttl_ms)).await;
+                }
+                20..24 => self.revoke_random_grant(customer).await,
+                24..52 => self.debit(customer).await,
+                52..85 => self.run_job(customer).await,
                 _ => self.refund(customer).await,
             }
             sleep(Duration::from_millis(self.rng.random_range(0..=THINK_MS_MAX))).await;
         }
+        self.late_jobs
     }
 
-    async fn grant(&mut self, customer: &Customer) {
+    async fn commit_late_jobs(&mut self) {
+        for job in mem::take(&mut self.late_jobs) {
+            self.commit(&job).await;
+            lock(&self.world.billing).count("late-commits");
+        }
+    }
+
+    /// Revokes all grants, and then refunds some charges, which must not bring any credits back.
+    async fn close_accounts(&mut self) {
+        for customer in &CUSTOMERS {
+            let ids = lock(&self.world.billing).account(customer).unrevoked_grants.clone();
+            for id in ids {
+                self.revoke(customer, &id, 0).await;
+            }
+            for _ in 0..FINAL_REFUNDS {
+                self.refund(customer).await;
+            }
+        }
+    }
+
+    async fn grant(&mut self, customer: &Customer, expires_ms: Option<u64>) {
         let amount = self.rng.random_range(COST_MAX..=2 * COST_MAX);
-        let grant = NewGrant { limit: LIMIT.to_owned(), amount, expires_ms: None };
-        let operation = Operation::ChangeGrant(ChangeGrant {
-            namespace: namespace().id(),
-            type_: POLICY.to_owned(),
-            identifier: customer.name.to_owned(),
-            id: format!("payment-{}", self.rng.random::<u64>()),
-            author: None,
-            action: GrantAction::Create(grant),
-        });
-        match self.send_until_resolved(operation).await {
-            Outcome::Grant { .. } => lock(&self.world.billing).account(customer).granted += amount,
+        let id = format!("payment-{}", self.rng.random::<u64>());
+        let action = GrantAction::Create(NewGrant { limit: LIMIT.to_owned(), amount, expires_ms });
+        match self.send_until_resolved(customer.change_grant(&id, action)).await {
+            Outcome::Grant { .. } => {
+                lock(&self.world.billing).account(customer).record_grant(id, amount);
+            }
+            // The request was delayed, or the cluster's clock is ahead.
+            Outcome::Rejected(Rejection::GrantExpired) if expires_ms.is_some() => {}
             other => self.report_unexpected("a grant", &other),
+        }
+    }
+
+    /// Revokes a grant, wholly or in part. It may already be used up or have expired.
+    async fn revoke_random_grant(&mut self, customer: &Customer) {
+        let ids = lock(&self.world.billing).account(customer).unrevoked_grants.clone();
+        let Some(id) = ids.iter().choose(&mut self.rng) else { return };
+        let amount = if self.rng.random() { 0 } else { self.rng.random_range(1..COST_MAX) };
+        self.revoke(customer, id, amount).await;
+    }
+
+    /// Lowers a grant's amount to `amount`.
+    async fn revoke(&mut self, customer: &Customer, id: &str, amount: u64) {
+        let operation = customer.change_grant(id, GrantAction::Revoke { amount });
+        match self.send_until_resolved(operation).await {
+            Outcome::Grant { grant, is_replay: false } if grant.amount == amount => {
+                lock(&self.world.billing).account(customer).record_revocation(&grant);
+            }
+            // Another revocation has already lowered the amount this far.
+            Outcome::Grant { grant, is_replay: true } if grant.amount <= amount => {}
+            other => self.report_unexpected("a revocation", &other),
         }
     }
 
@@ -237,45 +336,99 @@ impl Client {
     }
 
     /// Reserves an estimated cost, and later commits the actual cost, releases the reservation, or lets it expire.
-    async fn run_job(&mut self, customer: &Customer) {
-        let estimate = self.rng.random_range(1..=COST_MAX);
-        let reserve =
-            Reserve { client: [2; 16], ttl_ms: RESERVATION_TTL_MS, on_expiry: OnExpiry::Release };
-        let request = CheckAll { checks: vec![customer.check(estimate)], reserve: Some(reserve) };
-        let (id, at_ms) = match self.send_until_resolved(Operation::CheckAll(request)).await {
-            Outcome::CheckedAll { decisions, reservation: Some(new) } => {
-                (new.id, decisions[0].now_ms)
-            }
-            // The reservation was denied, or expired before a retry succeeded. Nothing may be billed in either case.
-            Outcome::CheckedAll { .. } | Outcome::Rejected(Rejection::ReservationExpired) => return,
-            other => return self.report_unexpected("a reservation", &other),
-        };
-        sleep(Duration::from_millis(self.rng.random_range(0..=JOB_MS_MAX))).await;
+    async fn run_job(&mut self, customer: &'static Customer) {
+        let on_expiry =
+            if self.rng.random_ratio(1, 4) { OnExpiry::Charge } else { OnExpiry::Release };
+        let Some(job) = self.reserve(customer, on_expiry).await else { return };
+        let half = Duration::from_millis(self.rng.random_range(0..=JOB_MS_MAX) / 2);
+        sleep(half).await;
+        if self.rng.random_ratio(1, 3) {
+            self.renew(&job).await;
+        }
+        sleep(half).await;
 
-        match self.rng.random_range(0..6) {
-            0 => lock(&self.world.billing).count("abandoned-reservations"),
-            1 => {
-                self.settle(id, Settlement::Release).await;
+        match (self.rng.random_range(0..8), on_expiry) {
+            (0 | 1, OnExpiry::Charge) => {
+                let mut records = lock(&self.world.billing);
+                records.account(customer).record_charge_on_expiry(job.estimate);
+                records.count("charges-on-expiry");
+            }
+            (0, OnExpiry::Release) => lock(&self.world.billing).count("abandoned-reservations"),
+            (1, OnExpiry::Release) => self.late_jobs.push(job),
+            (2, _) => {
+                self.settle(&job, Settlement::Release).await;
                 lock(&self.world.billing).count("releases");
             }
+            (3, _) => {
+                self.settle(&job, Settlement::Commit { cost: None, is_failed: true }).await;
+                lock(&self.world.billing).count("failed-commits");
+            }
             _ => {
-                let cost = self.rng.random_range(1..=COST_MAX);
-                self.settle(id, Settlement::Commit { cost: Some(Cost::new(cost)) }).await;
-                // Record the reservation's time instead of the commit's, because the reservation determines the billing
-                // period.
-                lock(&self.world.billing).account(customer).record_commit(Charge { cost, at_ms });
-                self.count_by_period("commits", at_ms);
+                self.commit(&job).await;
+                self.count_by_period("commits", job.estimate.at_ms);
             }
         }
     }
 
-    async fn settle(&mut self, id: [u8; 16], settlement: Settlement) {
-        let namespace = namespace().id();
-        let settle = Settle { namespace, object: None, id, settlement, author: None };
-        let outcome = self.send_until_resolved(Operation::Settle(settle)).await;
+    /// Reserves a random cost. Returns `None` if the reservation was denied, or expired before a retry succeeded.
+    async fn reserve(&mut self, customer: &'static Customer, on_expiry: OnExpiry) -> Option<Job> {
+        let cost = self.rng.random_range(1..=COST_MAX);
+        let check = Check { cost: named_cost(cost), ..customer.check(0) };
+        let reserve = Reserve { client: [2; 16], ttl_ms: RESERVATION_TTL_MS, on_expiry };
+        let request = CheckAll { checks: vec![check], reserve: Some(reserve) };
+        match self.send_until_resolved(Operation::CheckAll(request)).await {
+            Outcome::CheckedAll { decisions, reservation } => {
+                let estimate = Charge { cost, at_ms: decisions[0].now_ms };
+                return Some(Job { customer, reservation: reservation?, estimate });
+            }
+            Outcome::Rejected(Rejection::ReservationExpired) => {
+                if on_expiry == OnExpiry::Charge {
+                    lock(&self.world.billing).account(customer).undated_cost += cost;
+                }
+            }
+            other => self.report_unexpected("a reservation", &other),
+        }
+        None
+    }
+
+    /// Renews a job's reservation, which must not shorten it.
+    async fn renew(&mut self, job: &Job) {
+        match self.send_settlement(job, Settlement::Extend { ttl_ms: None }).await {
+            Outcome::Settled(renewed) if renewed.expires_ms >= job.reservation.expires_ms => {
+                let is_longer = renewed.expires_ms > job.reservation.expires_ms;
+                lock(&self.world.billing).count_if("renewals", is_longer);
+            }
+            Outcome::Rejected(Rejection::ReservationExpired) => {}
+            other => self.report_unexpected("a renewal", &other),
+        }
+    }
+
+    /// Commits a random cost, which is billed even if the job has failed. Some commits are repeated under another
+    /// idempotency key, as if by a second worker.
+    async fn commit(&mut self, job: &Job) {
+        let cost = self.rng.random_range(1..=COST_MAX);
+        let is_failed = self.rng.random_ratio(1, 4);
+        let commit = Settlement::Commit { cost: Some(named_cost(cost)), is_failed };
+        if self.rng.random_ratio(1, 4) {
+            self.settle(job, commit.clone()).await;
+        }
+        self.settle(job, commit).await;
+        lock(&self.world.billing)
+            .account(job.customer)
+            .record_commit(Charge { cost, ..job.estimate });
+    }
+
+    async fn settle(&mut self, job: &Job, settlement: Settlement) {
+        let outcome = self.send_settlement(job, settlement).await;
         if !matches!(outcome, Outcome::Settled(_)) {
             self.report_unexpected("a settlement", &outcome);
         }
+    }
+
+    async fn send_settlement(&mut self, job: &Job, settlement: Settlement) -> Outcome {
+        let (namespace, id) = (namespace().id(), job.reservation.id);
+        let settle = Settle { namespace, object: None, id, settlement, author: None };
+        self.send_until_resolved(Operation::Settle(settle)).await
     }
 
     /// Refunds one earlier charge, and expects the cluster to return its full cost.
@@ -285,15 +438,19 @@ impl Client {
         let Check { object, identifier, cost: amount, .. } = customer.check(charge.cost);
         let scope = RefundScope::Billed {
             type_: POLICY.to_owned(),
-            at_ms: Some(charge.at_ms),
+            // Any time in the charge's period will do. Its own time can be in the future if the clock was set back.
+            at_ms: Some(charge.at_ms.min(MIDNIGHT_MS)),
             author: None,
         };
         let refund = Refund { scope, object, identifier, amount };
         match self.send_until_resolved(Operation::Refund(refund)).await {
             Outcome::Refunded { requests, metered, .. } if requests == charge.cost => {
-                let credits = metered[LIMIT].credits;
-                lock(&self.world.billing).account(customer).record_refund(charge, credits);
                 self.count_by_period("refunds", charge.at_ms);
+                let returned = metered[LIMIT];
+                let mut records = lock(&self.world.billing);
+                records.account(customer).record_refund(charge, returned);
+                records.count_if("refunds-to-expired-grants", returned.expired > 0);
+                records.count_if("refunds-to-revoked-grants", returned.revoked > 0);
             }
             other => self.report_unexpected(&format!("the refund of {charge:?}"), &other),
         }

@@ -159,7 +159,7 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     }
     liveness::wait_for_service(world, &hosts).await.map_err(violates("a cluster starts"))?;
 
-    let billing_clients = BillingClients::start(world, &hosts).await;
+    let mut billing_clients = BillingClients::start(world, &hosts).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut client_tasks = JoinSet::new();
     for client in 1..=world.plan.clients {
@@ -213,10 +213,10 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     clocks::check_accuracy(world, &hosts, &end)
         .await
         .map_err(violates("the clock is eventually correct"))?;
-    billing::check(world, &hosts).await.map_err(violates(billing::INVARIANT))?;
     if world.plan.retention_ms.is_some() {
         archived::finish(world, &hosts).await?;
     }
+    billing_clients.finish().await.map_err(violates(billing::INVARIANT))?;
     check_alarms(world).map_err(violates("no false alarm"))?;
     Ok(abandoned_searches)
 }

@@ -91,7 +91,8 @@ pub fn actual_cost(id: &[u8; 16]) -> u64 {
 
 pub fn commit(id: [u8; 16]) -> Operation {
     let namespace = reserved_check(0).object.namespace;
-    let settlement = Settlement::Commit { cost: Some(Cost::new(actual_cost(&id))) };
+    let settlement =
+        Settlement::Commit { cost: Some(Cost::new(actual_cost(&id))), is_failed: false };
     Operation::Settle(Settle { namespace, object: None, id, settlement, author: None })
 }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::auditors::Secrets;
 use crate::environment::bucket::Bucket;
 use crate::environment::clock;
-use crate::environment::host::NODES;
+use crate::environment::host::{Host, NODES};
 use crate::environment::outside::Outages;
 use crate::environment::witness::Cosigned;
 use crate::faults::planted::Planted;
@@ -46,6 +46,8 @@ pub struct World {
     pub bucket: Mutex<Bucket>,
     pub allowed_losses: Mutex<AllowedLosses>,
     started: Instant,
+    /// How far [`World::skip_time`] has moved the true time.
+    skipped: Mutex<Duration>,
     rng: Mutex<StdRng>,
     trace: Mutex<Trace>,
     fault_counts: Mutex<BTreeMap<&'static str, u64>>,
@@ -129,6 +131,7 @@ impl World {
             bucket: Mutex::default(),
             allowed_losses: Mutex::default(),
             started: Instant::now(),
+            skipped: Mutex::default(),
             rng: Mutex::new(rng),
             trace: Mutex::new(Trace { hash: DefaultHasher::new(), events: 0, is_printed }),
             fault_counts: Mutex::default(),
@@ -145,7 +148,20 @@ impl World {
 
     /// Returns the true time, in ms since the Unix epoch.
     pub fn true_ms(&self) -> u64 {
-        clock::true_ms(self.now())
+        clock::true_ms(self.now() + *lock(&self.skipped))
+    }
+
+    /// Moves the true time and the clocks of all hosts forward. Unlike sleeping, this simulates no heartbeats, so it costs
+    /// nothing. Call this after the last fault, because it also corrects the wall clocks.
+    pub fn skip_time(&self, hosts: &[Host], duration: Duration) {
+        let to_ms =
+            |time: Duration| i64::try_from(time.as_millis()).expect("a simulation is short");
+        let mut skipped = lock(&self.skipped);
+        *skipped += duration;
+        for host in hosts {
+            host.clock.advance_monotonic(to_ms(duration));
+            host.clock.set_offset(to_ms(*skipped));
+        }
     }
 
     /// Creates a random number generator for one component. Drawing from it does not affect any other component.

@@ -1,13 +1,16 @@
 //! Invariant: each customer's statements and balance match the requests that the cluster acknowledged.
 //!
-//! - Every acknowledged debit, commit and refund is billed once, in the billing period of the usage. Nothing else is
-//!   billed, except that a debit with an unknown outcome may be billed once.
-//! - Credits are conserved: the balance equals the granted credits minus the usage that was paid with credits.
+//! - Every acknowledged debit, commit and refund is billed once, in the billing period of the usage. So is an unsettled
+//!   reservation that is charged on expiry. Nothing else is billed, except that a debit with an unknown outcome may be
+//!   billed once.
+//! - A period's total is what the allowance and credits paid, plus the overage.
+//! - Credits are conserved: each one is in the balance, has paid for usage, has an expiry entry, or was revoked.
+//! - A customer whose grants are all revoked has no credits.
 //! - Once all reservations have ended, the customer can spend the whole balance and the unused allowance.
 //!
 //! These rules hold for any order of the requests, so the checks need no model of the state machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -15,34 +18,47 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use tallykeep_machine::{LimitDecision, Outcome};
+use tallykeep_machine::limits::usage_log;
+use tallykeep_machine::{Field, LimitDecision, Outcome};
+use tallykeep_primitives::limit::OnExpiry;
+use tallykeep_primitives::usage::{Action, Credits, Grant, Returned, UsageEntry};
 use tallykeep_query::limits::usage::{self, Period, Query};
+use tallykeep_query::{Filter, Scope, Walk};
 
 use crate::customers::{self, CUSTOMERS, Customer};
 use crate::environment::clock::MIDNIGHT_MS;
 use crate::environment::host::{Host, Process};
 use crate::environment::world::{World, lock};
 use crate::invariants::liveness::RECOVERY_TIMEOUT;
+use crate::invariants::reserved::StoredReservations;
 
 pub const INVARIANT: &str = "bills match the acknowledged requests";
 
 /// The billing situations that the simulation must cover. Each must occur in at least one run of the default seeds.
-pub const REQUIRED_CASES: [&str; 15] = [
+pub const REQUIRED_CASES: [&str; 23] = [
     "statements",
     "corrected-statements",
     "periods-using-credits",
     "periods-returning-credits",
+    "periods-with-expired-credits",
     "periods-with-overage",
+    "accounts-paying-with-expired-credits",
     "exactly-checked-accounts",
     "denials",
     "releases",
+    "renewals",
     "abandoned-reservations",
+    "charges-on-expiry",
+    "failed-commits",
+    "late-commits",
     "commits-before-period-end",
     "commits-across-period-end",
     "commits-after-period-end",
     "refunds-before-period-end",
     "refunds-across-period-end",
     "refunds-after-period-end",
+    "refunds-to-expired-grants",
+    "refunds-to-revoked-grants",
 ];
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -58,9 +74,15 @@ pub struct BillingRecords {
 /// The total amounts in one customer's acknowledged requests. Each array has one element per billing period.
 #[derive(Debug, Default)]
 pub struct ExpectedAccount {
-    pub granted: u64,
+    granted: u64,
+    revoked: u64,
+    /// The ids of the grants that are not wholly revoked.
+    pub unrevoked_grants: BTreeSet<String>,
     /// The total cost of the debits whose outcome is unknown.
     pub unknown_cost: u64,
+    /// The total cost of the reservations that are charged on expiry, and that expired before their client received a
+    /// response. They must be billed, but their period is unknown.
+    pub undated_cost: u64,
     debited: [u64; 2],
     committed: [u64; 2],
     refunded: [u64; 2],
@@ -69,7 +91,7 @@ pub struct ExpectedAccount {
     refundable: Vec<Charge>,
 }
 
-/// An acknowledged debit or commit.
+/// An acknowledged debit, reservation or commit.
 #[derive(Clone, Copy, Debug)]
 pub struct Charge {
     pub cost: u64,
@@ -87,12 +109,24 @@ impl BillingRecords {
         self.count_if(case, true);
     }
 
-    fn count_if(&mut self, case: &str, has_occurred: bool) {
+    pub fn count_if(&mut self, case: &str, has_occurred: bool) {
         *self.cases.entry(case.to_owned()).or_default() += u64::from(has_occurred);
     }
 }
 
 impl ExpectedAccount {
+    pub fn record_grant(&mut self, id: String, amount: u64) {
+        self.granted += amount;
+        self.unrevoked_grants.insert(id);
+    }
+
+    pub fn record_revocation(&mut self, grant: &Grant) {
+        self.revoked += grant.removed;
+        if grant.amount == 0 {
+            self.unrevoked_grants.remove(&grant.id);
+        }
+    }
+
     pub fn record_debit(&mut self, charge: Charge) {
         self.debited[period_index(charge.at_ms)] += charge.cost;
         self.refundable.push(charge);
@@ -103,9 +137,15 @@ impl ExpectedAccount {
         self.refundable.push(charge);
     }
 
-    pub fn record_refund(&mut self, charge: Charge, returned_credits: u64) {
+    /// Records a reservation that the cluster will commit. It is not refundable, because it is billed minutes later.
+    pub fn record_charge_on_expiry(&mut self, charge: Charge) {
+        self.committed[period_index(charge.at_ms)] += charge.cost;
+    }
+
+    pub fn record_refund(&mut self, charge: Charge, returned: Returned) {
         self.refunded[period_index(charge.at_ms)] += charge.cost;
-        self.returned_credits += returned_credits;
+        self.returned_credits += returned.credits;
+        self.revoked += returned.revoked;
     }
 
     /// Removes and returns a random charge that has not been refunded.
@@ -133,15 +173,19 @@ pub async fn check(world: &World, hosts: &[Host]) -> Result<(), String> {
     for customer in &CUSTOMERS {
         let periods = wait_for_statement(&process, customer).await?;
         let available = read_available(&process, customer).await?;
+        let expired = sum_expiry_entries(&process, customer).await?;
 
         let mut records = lock(&world.billing);
         let expected = records.account(customer);
         let describe = |error| format!("{}: {error}\n{expected:?}\n{periods:?}", customer.name);
         check_usage(customer, expected, &periods).map_err(describe)?;
-        check_credits(expected, &periods).map_err(describe)?;
-        check_balance(customer, expected, &periods, available).map_err(describe)?;
+        let credits = sum_credits(&periods).map_err(describe)?;
+        check_credits(expected, &periods, credits, expired).map_err(describe)?;
+        check_balance(customer, credits.closing, &periods, available).map_err(describe)?;
 
         let is_exact = expected.unknown_cost == 0;
+        let has_drawn_expired = credits.returned > expected.returned_credits;
+        records.count_if("accounts-paying-with-expired-credits", has_drawn_expired);
         records.count_if("exactly-checked-accounts", is_exact);
         for Period { statement, entries, .. } in &periods {
             let credits = statement.credits.unwrap_or_default();
@@ -149,6 +193,7 @@ pub async fn check(world: &World, hosts: &[Host]) -> Result<(), String> {
             records.count_if("corrected-statements", entries.len() > 1);
             records.count_if("periods-using-credits", credits.used > 0);
             records.count_if("periods-returning-credits", credits.returned > 0);
+            records.count_if("periods-with-expired-credits", credits.expired > 0);
             records.count_if("periods-with-overage", statement.overage > 0);
         }
     }
@@ -162,7 +207,7 @@ fn check_usage(
     periods: &[Period],
 ) -> Result<(), String> {
     expect_equal("the first period's end", periods[0].statement.end_time, MIDNIGHT_MS)?;
-    let mut unacknowledged = 0;
+    let mut unacknowledged = 0_u64;
     for (index, plan) in customer.plans.iter().enumerate() {
         let acknowledged = expected.debited[index] + expected.committed[index];
         let Some(Period { statement, .. }) = periods.get(index) else {
@@ -179,16 +224,25 @@ fn check_usage(
         expect_equal("the refunded cost", statement.refunded, expected.refunded[index])?;
         expect_equal("the total", statement.total, total.cast_signed())?;
         expect_equal("the allowance", statement.allowance, plan.allowance)?;
+        expect_equal("the plan", statement.plan.as_deref(), Some(plan.name))?;
+
+        let included = total.min(plan.allowance).cast_signed();
+        let paid = statement.paid_by_allowance + statement.paid_by_credits + statement.overage;
+        expect_equal("the used allowance", statement.paid_by_allowance, included)?;
+        expect_equal("the sum of the total's parts", paid, statement.total)?;
 
         let mut overage_max = total.saturating_sub(plan.allowance);
         if !plan.is_soft {
             // Under a hard limit, only the commit of a reservation can cause overage. A debit would be denied instead.
-            overage_max = overage_max.min(expected.committed[index]);
+            overage_max = overage_max.min(expected.committed[index] + expected.undated_cost);
         }
         if !(0..=overage_max.cast_signed()).contains(&statement.overage) {
             return Err(format!("the overage of period {index} is outside 0..={overage_max}"));
         }
     }
+    let Some(unacknowledged) = unacknowledged.checked_sub(expected.undated_cost) else {
+        return Err("a reservation was not charged on expiry".to_owned());
+    };
     if unacknowledged > expected.unknown_cost {
         return Err(format!("a cost of {unacknowledged} was billed but never acknowledged"));
     }
@@ -198,56 +252,62 @@ fn check_usage(
     Ok(())
 }
 
-/// Checks that the statements account for every credit, from the first grant to the final balance.
-fn check_credits(expected: &ExpectedAccount, periods: &[Period]) -> Result<(), String> {
-    let mut balance = 0;
-    let mut granted = 0;
-    let mut returned = 0;
+/// Checks that each statement's credits reconcile and continue those of the previous one. Returns their sums.
+fn sum_credits(periods: &[Period]) -> Result<Credits, String> {
+    let mut sums = Credits::default();
     for period in periods {
         let credits = period.statement.credits.unwrap_or_default();
-        expect_equal("the opening balance", credits.opening, balance)?;
-        // The clients' grants never expire and are never revoked, so every credit is either spent or still in the
-        // balance.
+        expect_equal("the opening balance", credits.opening, sums.closing)?;
         let supplied = credits.opening + credits.granted + credits.returned;
+        let removed = credits.used + credits.expired + credits.revoked;
         expect_equal(
-            "the sum of used and closing credits",
-            credits.used + credits.closing,
+            "the sum of removed and closing credits",
+            removed + credits.closing,
             supplied,
         )?;
-        balance = credits.closing;
-        granted += credits.granted;
-        returned += credits.returned;
+        sums.add_changes(credits);
     }
-    expect_equal("the sum of granted credits", granted, expected.granted)?;
-    expect_equal("the sum of returned credits", returned, expected.returned_credits)?;
-    expect_equal("the closing balance", balance, expected_balance(expected, periods)?)
+    Ok(sums)
+}
+
+/// Checks that `sums`, the credits of all statements, account for every credit. `expired` is the total of the expiry
+/// entries.
+fn check_credits(
+    expected: &ExpectedAccount,
+    periods: &[Period],
+    sums: Credits,
+    expired: u64,
+) -> Result<(), String> {
+    let paid: i64 = periods.iter().map(|period| period.statement.paid_by_credits).sum();
+    let refunded = expected.returned_credits;
+    expect_equal("the sum of granted credits", sums.granted, expected.granted)?;
+    expect_equal("the sum of used credits", sums.used, paid.cast_unsigned() + refunded)?;
+    expect_equal("the sum of expired credits", sums.expired, expired)?;
+    expect_equal("the sum of revoked credits", sums.revoked, expected.revoked)?;
+
+    // Apart from refunds, only a commit returns credits: those that expired during its job.
+    let returned = refunded..=refunded + expired.min(expected.committed.iter().sum());
+    if !returned.contains(&sums.returned) {
+        return Err(format!("the sum of returned credits is outside {returned:?}"));
+    }
+    if expected.unrevoked_grants.is_empty() {
+        expect_equal("the balance after revoking all grants", sums.closing, 0)?;
+    }
+    Ok(())
 }
 
 /// Checks that the whole balance and the unused allowance are available to spend. This detects reserved costs that were
 /// never released.
 fn check_balance(
     customer: &Customer,
-    expected: &ExpectedAccount,
+    balance: u64,
     periods: &[Period],
     available: LimitDecision,
 ) -> Result<(), String> {
-    let balance = expected_balance(expected, periods)?;
     let current_total = periods.get(1).map_or(0, |period| period.statement.total.cast_unsigned());
     let unused_allowance = customer.plans[1].allowance.saturating_sub(current_total);
     expect_equal("the balance", available.balance, Some(balance))?;
     expect_equal("the remaining amount", available.remaining, balance + unused_allowance)
-}
-
-/// Returns the granted credits minus the spent credits. The spent credits are computed from the statements, so verify
-/// the statements with [`check_usage`] first.
-fn expected_balance(expected: &ExpectedAccount, periods: &[Period]) -> Result<u64, String> {
-    let mut spent = 0;
-    for Period { statement, .. } in periods {
-        let beyond_allowance = statement.total.cast_unsigned().saturating_sub(statement.allowance);
-        spent += beyond_allowance - statement.overage.cast_unsigned();
-    }
-    let balance = expected.granted.checked_sub(spent);
-    balance.ok_or_else(|| format!("{spent} credits were spent, which is more than was granted"))
 }
 
 fn expect_equal<T: Debug + PartialEq>(name: &str, actual: T, expected: T) -> Result<(), String> {
@@ -255,6 +315,44 @@ fn expect_equal<T: Debug + PartialEq>(name: &str, actual: T, expected: T) -> Res
         return Err(format!("{name} is {actual:?}, but should be {expected:?}"));
     }
     Ok(())
+}
+
+/// Waits until the only stored reservations of customers are those that were released on expiry. The others are billed by
+/// then.
+///
+/// # Errors
+/// If that takes longer than [`RECOVERY_TIMEOUT`].
+pub async fn wait_for_removal_of_reservations(hosts: &[Host]) -> Result<(), String> {
+    let process = hosts.iter().find_map(Host::process).ok_or("no node is running")?;
+    let namespace = customers::namespace().id();
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while Instant::now() < deadline {
+        let stored =
+            StoredReservations::read(process.node.state()).map_err(|error| error.to_string())?;
+        let mut own = stored.reservations.values().filter(|record| record.namespace == namespace);
+        if own.all(|it| it.open.as_ref().is_some_and(|open| open.on_expiry == OnExpiry::Release)) {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err("a reservation is never removed".to_owned())
+}
+
+/// Returns the total amount of the customer's `expiry` entries in the usage logs.
+async fn sum_expiry_entries(process: &Process, customer: &Customer) -> Result<u64, String> {
+    let snapshot = process.node.reads().snapshot().await.map_err(|error| error.message)?;
+    let filter = Filter::default().with(Field::UserId, customer.name).with(Field::Action, "expiry");
+    let mut walk = Walk::new(&Scope::Namespace(usage_log::NAMESPACE), filter);
+    let mut sum = 0;
+    while let Some(chunk) = walk.next_chunk(&*snapshot).map_err(|error| error.to_string())? {
+        for found in chunk {
+            match UsageEntry::parse(&found.text) {
+                Some(UsageEntry { action: Action::Expiry { amount, .. }, .. }) => sum += amount,
+                other => return Err(format!("an expiry entry contains {other:?}")),
+            }
+        }
+    }
+    Ok(sum)
 }
 
 /// Waits until the customer's first statement is in the usage log. Returns the customer's billing periods, oldest
