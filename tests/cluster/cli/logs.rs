@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{run_against_urls, run_ok, stubs, tallykeep};
-use crate::support::{TestCluster, now_ms, run_from};
+use crate::support::{TestCluster, now_ms, run_from, wait_until};
 
 /// The number of lines in the batch file. It is large enough that both `log --batch` and
 /// `query --all` need several requests.
@@ -162,7 +162,10 @@ pub async fn batch_with_an_idempotency_key_is_logged_once(cluster: &TestCluster,
     assert_eq!(code, Some(3), "{stderr}");
     assert!(stderr.contains("lines 1 to 1000: no node responded in time"), "{stderr}");
     assert!(stderr.contains("run the same command again to continue"), "{stderr}");
-    assert!(lossy.dropped_responses() > 0);
+    wait_until("the node has responded to the first run", async || {
+        (lossy.dropped_responses() > 0).then_some(()).ok_or(String::new())
+    })
+    .await;
     let first = run_ok(cluster, &log).await;
     assert_eq!(run_ok(cluster, &log).await, first);
     let found = cluster.api().query(1, &json!({"type": "keyed", "limit": 10_000})).await;
