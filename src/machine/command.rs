@@ -436,7 +436,7 @@ pub enum Settlement {
         /// The actual cost; `None` if it equals the reserved cost. If the cost is given by limit name, the other limits
         /// keep the reserved cost.
         cost: Option<Cost>,
-        /// Whether the work failed. Limits that the reserved cost names then cost 0, unless `cost` applies to them.
+        /// Whether the work failed. Metered limits, and those that the reserved cost names, then default to a cost of 0.
         is_failed: bool,
     },
     /// Ends the reservation, and refunds everything that it has reserved.

@@ -550,7 +550,8 @@ pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
             first(keys::Alarm::Reservation, reserved.from_ms, until_ms)?,
         ],
     };
-    let deadline = reservation::next_deadline_ms(view, &reserved, confirmed_ms)?.map(when_confirmed);
+    let deadline =
+        reservation::next_deadline_ms(view, &reserved, confirmed_ms)?.map(when_confirmed);
     Ok([window, task, key, deadline].into_iter().chain(shards).chain(reservations).flatten().min())
 }
 

@@ -107,7 +107,7 @@ impl Customer {
     }
 }
 
-/// Returns a cost that names the limit, because a failed commit waives only named costs.
+/// Returns a cost that names the limit.
 fn named_cost(amount: u64) -> Cost {
     Cost { by_name: BTreeMap::from([(LIMIT.to_owned(), amount)]), ..Cost::default() }
 }

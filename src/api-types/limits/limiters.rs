@@ -354,7 +354,7 @@ pub struct Commit {
     /// The actual cost of the request; by default the reserved cost. A JSON object specifies a cost for each limit
     /// name, and can name only limits that were reserved. Omitted limits are charged the reserved cost.
     pub cost: Option<Cost>,
-    /// Whether the work failed. Each limit that the reserved cost names then costs 0, unless `cost` applies to it.
+    /// Whether the work failed. Metered limits, and those that the reserved cost names, then default to a cost of 0.
     #[serde(default)]
     pub failed: bool,
 }

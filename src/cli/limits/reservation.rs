@@ -38,7 +38,7 @@ enum Command {
         /// The actual cost, `1800` or `tokens=1800,requests=1`. The default is the reserved amount.
         #[arg(long)]
         cost: Option<Cost>,
-        /// The work has failed: count 0 for each limit that the reserved cost named, and that `--cost` omits.
+        /// The work has failed: metered limits, and those that the reserved cost named, count 0 unless `--cost` applies.
         #[arg(long)]
         failed: bool,
     },

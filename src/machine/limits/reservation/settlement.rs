@@ -44,11 +44,11 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outco
             if let Some(cost) = cost {
                 open.validate_cost(cost)?;
             }
-            let failed_cost = is_failed.then(|| open.compute_failed_cost(cost.as_ref())).flatten();
-            let actual_cost = failed_cost.as_ref().or(cost.as_ref());
+            let actual_cost =
+                if *is_failed { &open.compute_failed_cost(cost.as_ref()) } else { cost };
             let has_expired = record.state == ReservationState::Expired;
             tx.run_atomically(steps, |tx| {
-                open.settle(tx, actual_cost, has_expired, author.as_deref())
+                open.settle(tx, actual_cost.as_ref(), has_expired, author.as_deref())
             })?;
             let state = ReservationState::Committed { cost: cost.clone(), is_failed: *is_failed };
             close(tx, id, &mut record, state);
@@ -142,18 +142,18 @@ impl Unsettled {
         Ok(())
     }
 
-    /// Returns the cost of failed work: the `stated` cost, and 0 for the other limits that the reserved costs name. Returns
-    /// `None` if the failure makes no difference.
+    /// Returns the cost of failed work: the `stated` cost, and 0 for each other limit that is metered, or that a reserved cost
+    /// names. The remaining limits count requests, and so count this one too.
     fn compute_failed_cost(&self, stated: Option<&Cost>) -> Option<Cost> {
         let is_plain_number = stated.is_some_and(|cost| cost.by_name.is_empty());
-        if is_plain_number || self.named_limits.is_empty() {
-            return None;
+        let mut cost = stated.cloned();
+        if !is_plain_number {
+            let metered = self.parts.iter().flat_map(|part| &part.claims.metered);
+            for name in metered.flat_map(|claim| &claim.limit.name).chain(&self.named_limits) {
+                cost.get_or_insert_default().by_name.entry(name.clone()).or_insert(0);
+            }
         }
-        let mut cost = stated.cloned().unwrap_or_default();
-        for name in &self.named_limits {
-            cost.by_name.entry(name.clone()).or_insert(0);
-        }
-        Some(cost)
+        cost
     }
 
     /// Settles the reservation in each limit, at `cost` or else at the reserved cost.

@@ -824,7 +824,7 @@ impl Oracle {
             self.reservations[number];
         for (limit, reserved) in costs.clone() {
             let is_named = self.reservations[number].estimate.by_name.contains_key(&*limit.key());
-            let default = if is_failed && is_named { 0 } else { reserved };
+            let default = if is_failed && (is_named || limit.metered) { 0 } else { reserved };
             let cost = cost.and_then(|cost| find_cost(cost, &limit)).unwrap_or(default);
             if limit.metered {
                 let account = self.account(&limit.key());
