@@ -441,6 +441,8 @@ fn outcomes() -> Vec<Outcome> {
     let now_ms = 1_000_000_000;
     let limit_decision = LimitDecision {
         balance: Some(3),
+        held: Some(1),
+        reason: None,
         allowed: true,
         is_soft: false,
         limit: 5,
@@ -449,7 +451,8 @@ fn outcomes() -> Vec<Outcome> {
         retry_ms: now_ms,
     };
     let limits = vec![(None, limit_decision), (Some("day".to_owned()), limit_decision)];
-    let decision = Decision { limit_decision, limits, would_deny: false, now_ms };
+    let skipped = vec![(Some("images".to_owned()), limit_decision)];
+    let decision = Decision { limit_decision, limits, skipped, would_deny: false, now_ms };
     vec![
         Outcome::SessionOpened { session: 4 },
         Outcome::Checked(decision.clone()),
