@@ -64,7 +64,7 @@ class Subscription(BaseModel):
     # When the first paid month began. Renewals, upgrades and withdrawn cancellations keep this
     # time. Another one begins a new paid month, which replaces the current one.
     start_time_ms: PeriodTimeMs
-    # The end of the last paid month. Only a plan that is invoiced afterwards may have no end.
+    # The end of the last paid month. A subscription without an end renews until it is cancelled.
     end_time_ms: PeriodTimeMs | None = None
 
 
@@ -121,13 +121,15 @@ async def refund_job(event: Refund) -> None:
     # The idempotency key covers concurrent events and lost responses, but expires after a day.
     if job["is_refunded"]:
         return
-    await cluster.refund(
+    refund = await cluster.refund(
         event.customer,
         TYPE,
         amount={"tokens": job["tokens"]},
         time_ms=job["time_ms"],
         idempotency_key=f"refund-{event.job}",
     )
+    if unrefunded := refund.get("metered", {}).get("tokens", {}).get("unrefunded"):
+        logger.warning("%s still pays for %d tokens of %s", event.customer, unrefunded, event.job)
     database.execute("UPDATE jobs SET is_refunded = TRUE WHERE id = ?", [event.job])
 
 

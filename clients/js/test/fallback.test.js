@@ -300,6 +300,21 @@ test("during an outage, a flood of identifiers uses bounded memory, and existing
   );
 });
 
+test("a denial for an unknown limit logs a throttled warning", async (t) => {
+  const lines = captureErrors(t);
+  const advance = stopClock(t);
+  const node = await startFakeNode(t, (_, response) => problem(response, 400, "unknown_limit"));
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  for (const limits of [undefined, LIMIT]) {
+    advance(20_000);
+    assert.equal(
+      await countAllowed(2, () => client.check({ identifier: "a", type: "t", limits, cost: { old: 1 } })),
+      0,
+    );
+  }
+  assert.match(lines().join("\n"), /^.*unknown limit: .*detail of unknown_limit\n.*unknown limit: .*"old".*$/);
+});
+
 test("a check is denied if its cost names an unknown limit", async (t) => {
   captureErrors(t);
   const unknown = { status: 400, code: "unknown_limit" };

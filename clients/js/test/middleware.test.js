@@ -387,3 +387,17 @@ test("creating a middleware with invalid options throws a TypeError", () => {
   assert.throws(() => honoLimit({ type: "a", identifier: () => "a" }), { name: "TypeError", message: /client/ });
   assert.throws(() => honoLimit({ client, type: "a", limits: {}, identifier: () => "a" }), TypeError);
 });
+
+test("a denial has the reason insufficient_credits if an earlier middleware's metered limit is exhausted", async () => {
+  const createLimit = (decision) => {
+    const fetch = async () => Response.json({ results: [{ resetTime: Date.now() + 3_600_000, ...decision }] });
+    const client = new Client({ endpoints: ["http://node"], fetch, timeoutMs: 60_000 });
+    return honoLimit({ client, type: "t", identifier: () => "a", cost: () => 600, message: ({ reason }) => reason });
+  };
+  const tokens = { name: "tokens", allowed: true, limit: 1_000, remaining: 400, held: 0 };
+  const app = new Hono().use(
+    createLimit({ status: 200, allowed: true, remaining: 400, limits: [tokens] }),
+    createLimit({ status: 429, allowed: false, remaining: 0, retryAfter: 1 }),
+  );
+  assert.equal(await (await app.request("/")).text(), "insufficient_credits");
+});

@@ -150,3 +150,9 @@ test("renewal does not keep a program alive", async () => {
   const options = { cwd: new URL(".", import.meta.url), timeout: 60_000 };
   await assert.doesNotReject(promisify(execFile)(process.execPath, ["--input-type=module", "-e", program], options));
 });
+
+test("the backoff of renewals grows to five seconds", async (t) => {
+  const { run, pass, renewalsMs } = setUp(t, { renew: () => fail(503, "no_leader") });
+  await run(() => pass(13_000));
+  assert.equal(renewalsMs.at(-1) - renewalsMs.at(-2), 5_000);
+});

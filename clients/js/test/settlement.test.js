@@ -306,3 +306,24 @@ test("a pending commit is sent before a normal exit, and printed to the console 
   assert.deepEqual(await Promise.all([run(""), run("process.exit();")]), ["", `${JSON.stringify(commitOf(7))}\n`]);
   assert.deepEqual(listSettlements(), [commitOf(7)]);
 });
+
+test("an explicit commit that gets a 401 or 404 is reported, and its scope sends no other", async (t) => {
+  const listReports = captureReports(t);
+  for (const rejection of [
+    [401, "unauthorized"],
+    [404, "unknown_reservation"],
+  ]) {
+    const reject = (kind, response) => kind === "settlements" && problem(response, ...rejection);
+    const { client, listSettlements } = await setUp(t, reject);
+    const { reservation } = await client.reserve(CHECK);
+    await assert.rejects(
+      reservation.run(() => reservation.commit({ tokens: 1800 })),
+      { status: rejection[0] },
+    );
+    assert.deepEqual(listSettlements(), [commitOf({ tokens: 1800 })]);
+  }
+  assert.deepEqual(
+    listReports().map(({ cost, reserved }) => [cost.tokens, reserved[0].identifier]),
+    times(2, () => [1800, "a"]),
+  );
+});

@@ -665,3 +665,26 @@ def test_billing_statements_match_the_usage_served_to_customers_despite_node_fai
         finally:
             for client in clients.values():
                 runner.run(client.close())
+
+
+@pytest.mark.usefixtures("fast_resend")
+@pytest.mark.parametrize(
+    ("fallback", "type", "billed"),
+    [("local", "pro", {"a": 4, "b": 0}), ("allow", "uncached", {"a": 4})],
+)
+def test_failed_work_during_an_outage_bills_only_its_recorded_cost_even_if_it_reserved_a_number(
+    connect: Connect, nodes: Nodes, fallback: str, type: str, billed: dict[str, int]
+) -> None:
+    (node,) = nodes(serve)
+    client = connect([node.endpoint], fallback=fallback)
+    client.check("x", "pro")
+    node.handler = FAULTS["overloaded"]
+    for recorded in (None, {"a": 4}):
+        _, reservation = client.reserve("x", type, cost=8)
+        if recorded:
+            reservation.record(recorded)
+        with pytest.raises(ZeroDivisionError), reservation:
+            _ = 1 / 0
+    node.handler = serve
+    wait_for("the charge", lambda: list_charges(node))
+    assert [charge["cost"] for charge in list_charges(node)] == [billed]

@@ -556,3 +556,23 @@ def test_denial_during_an_outage_keeps_a_retry_delay_shorter_than_one_second(
     clock[0] = 50
     denial = client.check("a", requests=1, window_ms=300)
     assert (denial.retry_after_ms, denial.reset_time_ms, denial.limit) == (250, 300, 1)
+
+
+@pytest.mark.parametrize(("limit", "cause"), [({}, "no such name"), (LIMIT, "'old'")])
+def test_denial_for_an_unknown_limit_logs_a_throttled_warning(
+    connect: Connect,
+    nodes: Nodes,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    limit: dict[str, int],
+    cause: str,
+) -> None:
+    monkeypatch.setattr("tallykeep._checks.unknown_limits._next_s", 0)
+    monkeypatch.setattr("tallykeep._throttled_log.QUIET_S", 3_600)
+    unknown = {"status": 400, "code": "unknown_limit", "detail": "no such name"}
+    (node,) = nodes(lambda reply, _: reply.json(200, {"results": [unknown]}))
+    client = connect([node.endpoint], timeout_s=60)
+    for _ in range(2):
+        assert client.check("a", "llm", **limit, cost={"old": 1}).reason == "rate_limited"
+    (line,) = [line for line in caplog.messages if "an unknown limit" in line]
+    assert cause in line

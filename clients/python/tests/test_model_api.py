@@ -597,6 +597,28 @@ def test_denial_has_a_retry_after_header_only_if_a_later_retry_could_succeed(
     assert read_denial(other.call(20)) == (503, 1)
 
 
+def test_refund_that_reaches_a_bound_logs_a_warning() -> None:
+    # A real refund reaches a bound only after hundreds of grants, so the services are replaced.
+    program = """
+        import asyncio, sys
+        from unittest.mock import AsyncMock, Mock
+
+        services = sys.modules["model_api.services"] = Mock(cluster=AsyncMock())
+        job = {"is_refunded": False, "tokens": 9, "time_ms": 0}
+        services.database.execute().fetchone.return_value = job
+        services.cluster.refund.return_value = {"metered": {"tokens": {"unrefunded": 7}}}
+        from model_api.payments import Refund, refund_job
+
+        asyncio.run(refund_job(Refund(type="refund", customer="acme", job="job-1")))
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    environment = ENVIRONMENT | {"WEBHOOK_SECRET": SECRET.decode()}
+    ran = subprocess.run(
+        command, cwd=EXAMPLE.parent, env=environment, capture_output=True, check=True
+    )
+    assert b"acme still pays for 7 tokens of job-1" in ran.stderr
+
+
 def test_usage_guide_excerpts_match_the_example_source() -> None:
     guide = (ROOT / "docs/guide/usage.md").read_text()
     # Each excerpt starts with a comment that names its file.

@@ -15,7 +15,15 @@ import pytest
 
 from conftest import Connect, Nodes
 from support.fake import FakeNode, ReceivedRequest, Reply, grant, list_items
-from tallykeep import AsyncClient, AsyncReservation, Client, RequestError, _batches, _reports
+from tallykeep import (
+    AsyncClient,
+    AsyncReservation,
+    Client,
+    RequestError,
+    TallykeepError,
+    _batches,
+    _reports,
+)
 from tallykeep_testing.wait import wait_for
 from test_fallback import FAULTS
 from test_fork import run_script
@@ -129,7 +137,8 @@ def test_unanswered_commit_is_resent_until_close_unless_the_queue_is_full(
     with Client([node.endpoint], timeout_s=60) as client:
         with client.reservation("dropped"), client.reservation("kept"):
             pass
-        node.handler, count = FAULTS["overloaded"], len(node.requests)
+        node.handler = lambda reply, _: reply.problem(503, "overloaded", {"Retry-After": "600"})
+        count = len(node.requests)
         wait_for("the commit is resent", lambda: len(node.requests) > count + 3)
         assert len(list_reports(caplog)) == 1
     for id, report in zip(("dropped", "kept"), list_reports(caplog), strict=True):
@@ -509,3 +518,18 @@ def test_close_waits_for_a_pending_commit(nodes: Nodes) -> None:
         await asyncio.gather(commit, close)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("status", "code"), [(401, "unauthorized"), (404, "unknown_reservation")])
+def test_rejected_explicit_commit_is_logged_and_its_block_sends_no_other(
+    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture, status: int, code: str
+) -> None:
+    (node,) = nodes(grant)
+    _, reservation = connect([node.endpoint], timeout_s=60).reserve("a", "llm", cost={"tokens": 9})
+    node.handler = lambda reply, _: reply.problem(status, code)
+    with pytest.raises(TallykeepError), reservation:
+        reservation.commit({"tokens": 1800})
+    assert list_settled(node) == [("a", "commit", {"tokens": 1800})]
+    (report,) = list_reports(caplog)
+    assert '{"tokens":1800}' in report
+    assert '"identifier":"a"' in report

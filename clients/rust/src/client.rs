@@ -219,8 +219,7 @@ impl Client {
     }
 
     /// Returns a handle to the reservation with this id, which [`Reservation::into_id`] has returned, possibly in
-    /// another process. Like the original, the handle renews the reservation, and **dropping it commits failed work**.
-    /// To leave the reservation open, as after [`Reservation::extend`], call `into_id` again.
+    /// another process. The handle renews and settles like the original, unless it only [extends](Reservation::extend).
     pub fn reservation(&self, id: &str) -> Reservation {
         Reservation::from_id(&self.calls, id)
     }

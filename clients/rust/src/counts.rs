@@ -154,6 +154,12 @@ impl Counts {
         }
     }
 
+    /// Returns the names of the metered limits in which a reservation is counted.
+    pub(crate) fn list_metered(&self, id: &str) -> Vec<String> {
+        let charges = self.reservations.get(id).into_iter().flat_map(|hold| &hold.charges);
+        charges.filter(|one| one.limit.metered).filter_map(|one| one.limit.name.clone()).collect()
+    }
+
     fn correct(&mut self, charges: Vec<LimitCharge>, actual: Option<&Cost>, now_ms: u64) {
         for charge in charges {
             let mut count = self.count(charge.key, &charge.limit, charge.count.window_ms, now_ms);

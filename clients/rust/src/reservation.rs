@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -37,8 +38,9 @@ pub struct Reserved {
 /// or to leave it open for another attempt, call [`into_id`](Self::into_id).
 ///
 /// Dropping a reservation, as after an error, a panic or a cancellation, commits the cost that was
-/// [recorded](Self::record) so far. For limits without a recorded cost, that is 0 if the reserved cost names them, and
-/// otherwise the reserved cost. So a failed call frees its slot, and still counts as a request.
+/// [recorded](Self::record) so far. For limits without a recorded cost, that is 0 if they are metered or the reserved
+/// cost names them, and otherwise the reserved cost. So a failed call frees its slot, bills only what it has recorded,
+/// and still counts as a request.
 ///
 /// The drop never blocks, and works on any thread. A task sends the commit, so call
 /// [`Client::flush`](crate::Client::flush) before the runtime shuts down.
@@ -57,6 +59,7 @@ pub struct Reservation {
     recorded: Option<Cost>,
     renewal: Option<Renewal>,
     on_drop: Option<Action>,
+    is_extended: AtomicBool,
 }
 
 /// Where a reservation is kept.
@@ -90,6 +93,7 @@ impl Reservation {
             recorded: None,
             renewal: None,
             on_drop: Some(Action::Release),
+            is_extended: AtomicBool::new(false),
         }
     }
 
@@ -169,15 +173,22 @@ impl Reservation {
 
     /// Sets the reservation to expire `ttl` from now: 1 ms to a day.
     ///
+    /// After this call, dropping a handle made from an id leaves the reservation open, unless it has recorded a cost.
+    ///
     /// # Errors
     /// Any [`crate::ErrorKind`]; `reservation_expired` if it has expired.
-    pub async fn extend(&self, ttl: Duration) -> Result<()> {
-        let sent_at = Instant::now();
-        let left = renewal::extend(&self.calls, &self.location, Some(api::ttl_ms(ttl)?)).await?;
-        if let Some(renewal) = &self.renewal {
-            renewal.reschedule(sent_at, left);
+    pub fn extend(&self, ttl: Duration) -> impl Future<Output = Result<()>> {
+        // A heartbeat must not settle the reservation, even if it is cancelled before its first poll.
+        self.is_extended.store(true, Ordering::Relaxed);
+        async move {
+            let sent_at = Instant::now();
+            let left =
+                renewal::extend(&self.calls, &self.location, Some(api::ttl_ms(ttl)?)).await?;
+            if let Some(renewal) = &self.renewal {
+                renewal.reschedule(sent_at, left);
+            }
+            Ok(())
         }
-        Ok(())
     }
 
     /// Starts the settlement, and returns a future of its result.
@@ -201,7 +212,9 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if let Some(action) = self.on_drop {
+        let is_from_id = self.reserved.is_empty();
+        let is_heartbeat = is_from_id && *self.is_extended.get_mut() && self.recorded.is_none();
+        if !is_heartbeat && let Some(action) = self.on_drop {
             drop(self.settle(action));
         }
     }

@@ -25,7 +25,7 @@ const LOST_MESSAGE: &str =
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Action {
     Commit,
-    /// A commit in which the limits that the reserved cost names count 0 by default.
+    /// A commit in which metered limits, and those that the reserved cost names, count 0 by default.
     CommitFailed,
     Release,
 }
@@ -104,6 +104,8 @@ impl Settlement {
                 let mut named: Vec<_> =
                     costs.filter(|one| matches!(one, Cost::ByName(_))).collect();
                 named.iter_mut().flat_map(Cost::amounts).for_each(|amount| *amount = 0);
+                let metered = calls.local.counts().list_metered(key);
+                named.extend(metered.iter().map(|name| Cost::from([(name.as_str(), 0)])));
                 named.into_iter().chain(self.cost.clone()).reduce(Cost::merge)
             }
             Action::Release => Some(Cost::All(0)),
@@ -111,8 +113,14 @@ impl Settlement {
         // The handle is gone, so even a commit that is rejected must free the slot.
         calls.local.counts().settle(key, actual.as_ref(), calls.local.now_ms());
         actual.iter().try_for_each(|actual| validate_commit(bills, actual))?;
-        for (usage, metered) in bills.iter().cloned() {
-            let cost = match &actual {
+        // Failed work bills only its recorded cost, even if the names of its metered limits are unknown.
+        let is_failed = self.action == Action::CommitFailed;
+        let billed = if is_failed { &self.cost } else { &actual };
+        for (mut usage, metered) in bills.iter().cloned() {
+            if is_failed {
+                usage.cost.amounts().for_each(|amount| *amount = 0);
+            }
+            let cost = match billed {
                 Some(actual) => usage.cost.settle(actual, &metered),
                 None => usage.cost,
             };

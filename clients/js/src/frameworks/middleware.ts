@@ -120,10 +120,14 @@ export function collectHeaders(request: object): Record<string, string> {
 function predictRepeat(result: RateLimitResult, cost: Cost | undefined): RateLimitResult {
   if (!result.counted || typeof cost !== "number" || cost <= result.remaining) return result;
   const retryAfterMs = Math.max(1, result.resetTime - Date.now());
+  // Only metered limits have `held`, which is not spent yet.
+  const lacksCredits = result.limits?.some(
+    ({ held, remaining, soft, skipped }) => held !== undefined && !soft && !skipped && remaining + held < cost,
+  );
   return {
     ...result,
     allowed: false,
-    reason: "rate_limited",
+    reason: lacksCredits ? "insufficient_credits" : "rate_limited",
     retryAfterMs,
     retryAfter: Math.ceil(retryAfterMs / 1000),
   };

@@ -1,6 +1,7 @@
 /** The types of rate limit checks and their results, and their validation. */
 
 import { replyError, type Reply } from "../error.js";
+import { FailureLog } from "../util/failure-log.js";
 import { normalizeName } from "../util/name.js";
 import { isValidName, validateChoice, validateInteger, validateName } from "../util/validate.js";
 
@@ -148,6 +149,9 @@ const LIMITS_MAX = 8;
 /** Maximum length of a limit's name. */
 const LIMIT_NAME_BYTES_MAX = 64;
 
+/** After a limit has been renamed, these denials would otherwise look like ordinary rate limiting. */
+const unknownLimits = new FailureLog("a cost names an unknown limit", "costs name an unknown limit");
+
 /**
  * Validates and normalizes the arguments of a check. The identifier and the cost may be untrusted input, so no JSON
  * value causes an error there.
@@ -181,7 +185,9 @@ function normalizeCost(cost: unknown, config?: Limit | Limit[]): Check["cost"] {
   const costs = Object.entries(cost).map(([name, one]) => [name, roundCost(one)] as const);
   const isValid = costs.every(([name, one]) => isValidName(name, LIMIT_NAME_BYTES_MAX) && one !== null);
   if (!isValid || costs.length === 0 || costs.length > LIMITS_MAX) return null;
-  return config !== undefined && hasUnknownName(cost, [config].flat()) ? null : (Object.fromEntries(costs) as Cost);
+  if (config === undefined || !hasUnknownName(cost, [config].flat())) return Object.fromEntries(costs) as Cost;
+  unknownLimits.recordFailure(`the cost is ${JSON.stringify(cost)}`);
+  return null;
 }
 
 /** Returns true if the cost names a limit that is not in `limits`. */
@@ -288,9 +294,10 @@ export function parseResult(operation: "check" | "charge", reply: Reply): RateLi
   const body = Object(reply.body) as RateLimitResult & { code?: string };
   const { allowed, remaining, resetTime } = body;
   if (typeof allowed !== "boolean" || !Number.isInteger(resetTime) || (reply.status !== 200 && reply.status !== 429)) {
-    if (operation === "check" && (body.code === "cost_exceeds_limit" || body.code === "unknown_limit"))
-      return uncountedDenial();
-    throw replyError(operation, reply);
+    const error = replyError(operation, reply);
+    if (operation !== "check" || (body.code !== "cost_exceeds_limit" && body.code !== "unknown_limit")) throw error;
+    if (body.code === "unknown_limit") unknownLimits.recordFailure(error);
+    return uncountedDenial();
   }
   const result: RateLimitResult = { allowed, remaining, resetTime, counted: true };
   // The guide's form of a response has no reason.

@@ -104,20 +104,21 @@ export class Fallback {
     const results = byLimit.map((limits) => (limits.length === 0 ? unenforced : combineLimitResults(limits)));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
-    const report = (actual?: Cost) => {
+    const report = (actual?: Cost, hasFailed = false) => {
       for (const [index, check] of checks.entries()) {
         const metered = defined[index]?.filter((limit) => limit.metered);
         if (mayBeBilled || metered?.length === 0) continue;
-        for (const cost of computeCharges(check.cost ?? 1, actual, metered)) this.reports?.add(check, cost, nowMs, ctx);
+        const byDefault = mapCost(check.cost ?? 1, (amount) => (hasFailed ? 0 : amount));
+        for (const cost of computeCharges(byDefault, actual, metered)) this.reports?.add(check, cost, nowMs, ctx);
       }
     };
     const result = { ...summary, ...details, counted: false };
     if (!result.allowed) return { result: toOutageDenial(result, nowMs) };
     if (ttlMs === undefined) report();
-    const settle: LocalHold["settle"] = (cost, atMs) => {
+    const settle: LocalHold["settle"] = (cost, atMs, hasFailed) => {
       validateCommit(cost, checks, defined);
-      hold.settle(cost, atMs);
-      report(cost);
+      hold.settle(cost, atMs, hasFailed);
+      report(cost, hasFailed);
     };
     return { result, hold: { ...hold, settle } };
   }

@@ -13,8 +13,11 @@ const PERIODS_MS = { day: DAY_MS, week: 7 * DAY_MS, month: 31 * DAY_MS, year: 36
 
 /** What {@link LocalCounts.take} has counted. */
 export interface LocalHold {
-  /** Corrects the counts to the real cost. An undefined cost keeps the counted amount. */
-  settle(cost: Cost | undefined, nowMs: number): void;
+  /**
+   * Corrects the counts to the real cost. Limits that it omits keep the counted amount. However, if the work has
+   * failed, metered limits and those that a reserved cost names default to 0.
+   */
+  settle(cost: Cost | undefined, nowMs: number, hasFailed?: boolean): void;
   /** Keeps the slots of `concurrency` limits for another ttl, unless they have expired. Returns that ttl. */
   renew(nowMs: number): number;
 }
@@ -112,7 +115,10 @@ export class LocalCounts {
     // Remove the counters that stayed empty, so that a check that counted nothing uses no memory.
     for (const { check } of checks) this.#own.prune(this.#hashIdentifier(check), nowMs);
     const hold: LocalHold = {
-      settle: (cost, atMs) => all.forEach((claim, index) => this.#settle(claim, snapshots[index]!, cost, atMs)),
+      settle: (cost, atMs, hasFailed) => {
+        const actual = hasFailed && typeof cost !== "number" ? { ...computeFailedCost(all), ...cost } : cost;
+        for (const [index, claim] of all.entries()) this.#settle(claim, snapshots[index]!, actual, atMs);
+      },
       renew: (atMs) => {
         for (const [index, claim] of all.entries()) {
           if (isStillCounted(claim, snapshots[index]!, atMs)) keepSlots(claim, atMs);
@@ -195,6 +201,13 @@ export class LocalCounts {
     }
     return (high >>> 12) * 2 ** 32 + (mix(low) >>> 0);
   }
+}
+
+/** Returns the default cost of a failed commit (docs/reference/counting.md, rule 13). */
+function computeFailedCost(claims: readonly Claim[]): Record<string, number> {
+  const named = claims.flatMap(({ check }) => Object.keys(check.cost ?? {}));
+  const metered = claims.filter(({ limit }) => limit.metered).map(({ limit }) => limit.name);
+  return Object.fromEntries([...named, ...metered].map((name) => [name, 0]));
 }
 
 /** The finalizer of MurmurHash3: each bit of the result depends on all bits of `value`. */

@@ -3,7 +3,7 @@
 import { isUndecided } from "../error.js";
 
 const INTERVAL_MS_MIN = 100;
-const BACKOFF_MS_MAX = 1_000;
+const BACKOFF_MS_MAX = 5_000;
 /** When a scope first renews a reservation whose expiry it does not know. */
 const UNKNOWN_EXPIRY_DELAY_MS = 500;
 /** How long a scope renews, so that work that hangs does not keep its hold forever. */

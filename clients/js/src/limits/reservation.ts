@@ -2,13 +2,13 @@
 
 import { type Check, type Cost, type RateLimitResult, validateCost } from "./check.js";
 import type { WaitUntil } from "../env.js";
-import { expectField, isUndecided, parseReply, TallykeepError } from "../error.js";
+import { expectField, parseReply, TallykeepError } from "../error.js";
 import { IS_WORKERS } from "../util/platform.js";
 import { validateInteger } from "../util/validate.js";
 import type { Limiter } from "./limiter.js";
 import type { LocalHold } from "./local-counts.js";
 import { type Lifetime, Renewal } from "./renewal.js";
-import { abandonSettlement, type SettleItem } from "./settlements.js";
+import { abandonSettlement, isCostRejected, type SettleItem } from "./settlements.js";
 
 /** The result of a call that reserves. It has a `reservation` if the request is allowed. */
 export type ReservationResult = RateLimitResult &
@@ -68,8 +68,8 @@ export class Reservation {
    * Calls `work`, and then commits the reservation, unless `work` has settled it. Returns what `work` returns.
    * Meanwhile, the reservation is renewed for up to a day, unless the client's `renewReservations` is false.
    *
-   * If `work` throws, the recorded cost is committed, in which each limit that the reserved `cost` object names counts
-   * 0 by default. Other limits keep their reserved cost, so a failed call still counts as a request.
+   * If `work` throws, the recorded cost is committed, in which metered limits and those that the reserved `cost` names
+   * count 0 by default. Other limits keep their reserved cost, so a failed call still counts as a request.
    *
    * @throws only what `work` throws. A commit that cannot be billed is written to the console.
    */
@@ -170,8 +170,8 @@ export class Reservation {
       else await this.#limiter.settlements.send(settlement, isFirst, this.#ctx);
     } catch (error) {
       if (this.id === LOCAL_ID && endsScope) abandonSettlement(settlement, error);
-      // A rejected settlement leaves the reservation open.
-      if (isFirst && !isUndecided(error)) this.#isSettled = false;
+      // The end of the scope must still free the reservation, or report that it cannot.
+      if (isFirst && (this.id === LOCAL_ID || isCostRejected(error))) this.#isSettled = false;
       throw error;
     } finally {
       if (this.#isSettled) this.#stopRenewal();
@@ -184,15 +184,8 @@ export class Reservation {
       throw new TallykeepError(message, { code: "local_reservation", retryable: false });
     }
     if (!isFirst) return;
-    const actual = failed ? mergeCosts(zeroNamedCosts(this.#checks), cost) : cost;
-    this.#localHold?.settle(action === "release" ? 0 : actual, Date.now());
+    this.#localHold?.settle(action === "release" ? 0 : cost, Date.now(), failed);
   }
-}
-
-/** Returns 0 for each limit that a reserved cost names, which is the cluster's default for a failed commit. */
-function zeroNamedCosts(checks: readonly Check[]): Cost | undefined {
-  const zeros = checks.flatMap(({ cost }) => Object.keys(cost ?? {}).map((name) => [name, 0]));
-  return zeros.length === 0 ? undefined : Object.fromEntries(zeros);
 }
 
 function mergeCosts(earlier: Cost | undefined, later: Cost | undefined): Cost | undefined {

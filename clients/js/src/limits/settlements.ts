@@ -1,7 +1,7 @@
 /** Delivers commits and releases, whatever happens to their callers (docs/guide/clients.md). */
 
 import type { WaitUntil } from "../env.js";
-import { expectField, isUndecided, mayHaveBeenApplied, type Reply } from "../error.js";
+import { expectField, isUndecided, mayHaveBeenApplied, type Reply, TallykeepError } from "../error.js";
 import { Batcher } from "../transport/batcher.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import { Outbox, RESEND_MS } from "../transport/outbox.js";
@@ -13,7 +13,7 @@ import type { Check, Cost } from "./check.js";
 /** Maximum number of settlements that are kept for resending. */
 const PENDING_MAX = 100_000;
 /** The codes with which the cluster rejects the settlement of a reservation that has ended, perhaps with a bill. */
-const ENDED_CODES = ["unknown_reservation", "reservation_settled", "reservation_expired"];
+const ENDED_CODES = ["unknown_reservation", "reservation_settled"];
 
 /** An item of `POST /settle/batch`. */
 export type SettleItem = { reservation: string; action: "commit" | "release"; cost?: Cost | undefined; failed?: true };
@@ -56,10 +56,11 @@ export class Settlements {
     sent.catch((error) => {
       const needsResend = mayResend && isUndecided(error);
       const canResend = this.#outbox.size <= PENDING_MAX && (!IS_WORKERS || ctx !== undefined);
+      const isLostCommit = settlement.item.action === "commit" && !isUndecided(error) && !isCostRejected(error);
       if (needsResend && canResend) {
         settlementFailures.recordFailure(error);
         this.#outbox.resend([settlement], () => this.#postAgain(settlement, endMs));
-      } else if (needsResend || settlement.endsScope) {
+      } else if (needsResend || settlement.endsScope || isLostCommit) {
         this.#outbox.abandon(settlement, error);
       } else {
         this.#outbox.delete(settlement);
@@ -124,6 +125,11 @@ export class Settlements {
     }
     return true;
   }
+}
+
+/** Returns true if a settlement has left its reservation open for a commit with another cost. */
+export function isCostRejected(error: unknown): boolean {
+  return error instanceof TallykeepError && error.status === 400 && !isUndecided(error);
 }
 
 /**

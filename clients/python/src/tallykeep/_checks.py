@@ -1,5 +1,6 @@
 """Validates the arguments of checks, and converts them to the API's format. Does no I/O."""
 
+import logging
 import math
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
@@ -10,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar, get_args
 
 from ._entry import to_json
 from ._names import NAME_BYTES_MAX, normalize_identifier, normalize_name, reject_unresolved, to_utf8
+from ._throttled_log import ThrottledLog
 from .results import Algorithm, Check, Limit, Period
 
 REQUESTS_MAX = 2**53 - 1
@@ -20,6 +22,9 @@ LIMIT_NAME_BYTES_MAX = 64
 # Maximum number of checks in an atomic batch.
 CHECKS_MAX = 16
 _NUMBERS: Any = (int, Real, Decimal)
+
+# After a limit has been renamed, these denials would otherwise look like ordinary rate limiting.
+unknown_limits = ThrottledLog(logging.getLogger("tallykeep"), "costs that name an unknown limit")
 
 T = TypeVar("T")
 Config = Sequence[Mapping[str, Any]]
@@ -52,6 +57,7 @@ def validate_check(
     config, fields = _encode_limits(type, requests, window_ms, frozen)
     identifier, cost = normalize_identifier(identifier), round_cost(cost)
     if config is not None and has_unknown_name(cost, config):
+        unknown_limits.add(f"the cost is {cost}")
         cost = None
     if isinstance(cost, dict):
         fields += b',"cost":%s' % to_json(cost)

@@ -45,6 +45,8 @@ class Held(NamedTuple):
     needs_names: bool = False
     """Whether metered limits were reserved with different costs, and so have different units."""
     ttl_ms: int = 0
+    waived: frozenset[str | None] = frozenset()
+    """The limits that default to 0 in a failed commit: metered ones, and those named by a cost."""
 
 
 def read_clock() -> tuple[int, int]:
@@ -137,8 +139,9 @@ class Fallback:
         self.settle(Held(usage), None)
         return decision, None
 
-    def settle(self, held: Held, cost: Cost | None) -> None:
-        """Records the real cost of a local reservation, once. None keeps the reserved cost.
+    def settle(self, held: Held, cost: Cost | None, *, failed: bool = False) -> None:
+        """Records the real cost of a local reservation, once. Omitted limits keep their reserved
+        cost, except for ``held.waived`` if the work has failed.
 
         Raises:
             RequestError: the cluster would reject the cost.
@@ -152,11 +155,12 @@ class Fallback:
         while held.entries:
             entry = held.entries.pop()
             if isinstance(entry, Usage):
-                check, billed = entry.check, _find_billed_cost(entry, cost)
+                check, billed = entry.check, _find_billed_cost(entry, cost, failed=failed)
                 self._reports.charge(check.type, check.identifier, billed, entry.time_ms)
                 continue
-            rule, reserved = entry.claim.rule, entry.claim.cost
-            used = reserved if cost is None else rule.cost_for_limit(cost, reserved)
+            rule = entry.claim.rule
+            default = 0 if failed and rule.name in held.waived else entry.claim.cost
+            used = default if cost is None else rule.cost_for_limit(cost, default)
             with self._lock:
                 self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
 
@@ -237,6 +241,7 @@ def _build_held(
 ) -> Held:
     """Returns a reservation of ``entries``, with the rules for the cost of its commit."""
     names, metered_costs = set(), set()
+    waived = {name for check in checks if isinstance(check.cost, dict) for name in check.cost}
     for check, limits in zip(checks, defined, strict=True):
         for limit in limits or ():
             name = limit.get("name")
@@ -245,13 +250,17 @@ def _build_held(
                 names.add(name)
             elif cost is not None:
                 names.add(name)
+                waived.add(limit["name"])
                 metered_costs.add(cost)
-    return Held(entries, None if None in defined else names, len(metered_costs) > 1, ttl_ms)
+    known_names = None if None in defined else names
+    return Held(entries, known_names, len(metered_costs) > 1, ttl_ms, frozenset(waived))
 
 
 # Rule 13 of docs/reference/counting.md.
-def _find_billed_cost(usage: Usage, cost: Cost | None) -> Cost:
+def _find_billed_cost(usage: Usage, cost: Cost | None, *, failed: bool) -> Cost:
     reserved = usage.check.cost or 0
+    if failed:
+        reserved = dict.fromkeys(reserved, 0) if isinstance(reserved, dict) else 0
     cost = reserved if cost is None else cost
     if isinstance(reserved, int):
         if isinstance(cost, int):

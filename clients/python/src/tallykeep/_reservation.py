@@ -26,9 +26,9 @@ class AsyncReservation:
 
     As a context manager, it is renewed while the block runs, for up to a day, provided that the
     event loop is not blocked. It commits at the end of the block, unless the block has settled it.
-    If the block raises or is cancelled, each limit that the reserved ``cost`` names counts 0,
-    unless :meth:`record` has set its cost. That commit never raises: if it cannot be billed, it is
-    written to the logger ``tallykeep.usage``.
+    If the block raises or is cancelled, metered limits and those that the reserved ``cost`` names
+    count 0, unless :meth:`record` has set their cost. That commit never raises: if it cannot be
+    billed, it is written to the logger ``tallykeep.usage``.
 
     A commit or release that has started is sent even if its task is cancelled. After an
     OutageError, it is resent in the background until the client is closed. Repeating it is safe.
@@ -74,7 +74,13 @@ class AsyncReservation:
             TallykeepError: see :meth:`AsyncClient.charge`.
         """
         real = _merge_costs(self._recorded, None if cost is None else _api.validate_cost(cost))
-        await self._commit(real, failed=False)
+        try:
+            await self._commit(real, failed=False)
+        except TallykeepError as error:
+            # After an outage, the commit is resent. After a 400, the reservation is still open.
+            if not isinstance(error, OutageError) and error.status != 400:
+                log_unsettled(_api.settle(self.id, "commit", real, checks=self._checks), error)
+            raise
 
     async def release(self) -> None:
         """Refunds everything that was reserved. Errors as for :meth:`commit`."""
@@ -136,13 +142,11 @@ class AsyncReservation:
                 "bill it: charge the cost instead"
             )
         commit = _api.settle(self.id, "commit", cost, failed=failed, checks=self._checks)
-        if failed and self._held is not None:
-            # The cluster supplies these zeros for its own reservations.
-            named = [check.cost for check in self._checks if isinstance(check.cost, dict)]
-            cost = _merge_costs({name: 0 for each in named for name in each} or None, cost)
-        await self._settle(commit, cost)
+        await self._settle(commit, cost, failed=failed)
 
-    async def _settle(self, settlement: Settlement, cost: Cost | None) -> None:
+    async def _settle(
+        self, settlement: Settlement, cost: Cost | None, *, failed: bool = False
+    ) -> None:
         was_settled, self._is_settled = self._is_settled, True
         renewal_loop = self._renewal.loop
         self._renewal.stop()
@@ -150,7 +154,7 @@ class AsyncReservation:
             if self.id != LOCAL:
                 await self._session.settle(settlement)
             elif self._held is not None:
-                self._session.fallback.settle(self._held, cost)
+                self._session.fallback.settle(self._held, cost, failed=failed)
         except TallykeepError as error:
             if isinstance(error, OutageError):
                 self._session.reports.settle(settlement, error)

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from . import _api, _loop
 from ._api import Atomic, BatchRequest, Request, Reserved, Result, Settlement
 from ._batches import Batches, copy_error
-from ._checks import ValidCheck
+from ._checks import ValidCheck, unknown_limits
 from ._fallback import Fallback, Held, deny
 from ._http import Response
 from ._nodes import Nodes
@@ -258,6 +258,8 @@ class Session:
             report = on_expiry == "release" or not (is_lost or error._in_doubt)
             return self.fallback.decide(checks, ttl_ms, error, report=report)
         if isinstance(error, RequestError) and error.code in _INVALID_COST_CODES:
+            if error.code == "unknown_limit":
+                unknown_limits.add(str(error))
             return deny("rate_limited", len(checks)), None
         raise copy_error(error)
 

@@ -111,6 +111,9 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
         }
         let rejected = reserve([("a", 1)].into()).await.commit(Cost::from([("b", 1)])).await;
         assert_eq!(rejected.unwrap_err().code(), Some("unknown_limit"));
+        // The second reservation fits only if the failure of the first has freed its cost.
+        drop(reserve(60.into()).await);
+        reserve(60.into()).await.record([("a", 1)]);
         reserve(3.into()).await.release().await.unwrap();
         assert_eq!(reserve(3.into()).await.into_id(), "local");
 
@@ -140,7 +143,7 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
 
     cluster.call("start 1").await;
     assert!(local.flush().await && allow.flush().await);
-    assert_eq!(read_totals(&local, "r").await, [46, 38]);
+    assert_eq!(read_totals(&local, "r").await, [48, 38]);
     assert_eq!([read_totals(&local, "x").await, read_totals(&local, "y").await], [[0, 0], [0, 4]]);
     assert_eq!(read_totals(&local, "c").await, [1_100, 1_002]);
     wait_for("the commit is resent", async || short_timeout_client.flush().await).await;

@@ -302,3 +302,33 @@ async fn handle_made_from_the_id_local_reports_that_it_cannot_bill() {
     reservation.release().await.unwrap();
     assert!(node.requests().is_empty());
 }
+
+#[tokio::test]
+async fn handle_made_from_an_id_is_not_settled_if_it_only_extends() {
+    let (node, client) = start(|_, request| {
+        let body = json!({"expiresInMs": 60_000}).to_string();
+        request.path.ends_with("/extend").then(|| Reply::Complete(200, String::new(), body))
+    })
+    .await;
+    client.reservation("heartbeat").extend(LONG).await.unwrap();
+    drop(client.reservation("cancelled").extend(LONG));
+    reserve(&client, "original", 5).await.extend(LONG).await.unwrap();
+    let mut worker = client.reservation("worker");
+    worker.extend(LONG).await.unwrap();
+    worker.record(3);
+    drop(worker);
+    let mut settlements = read_settlements(&node, &client).await;
+    settlements.sort_by_key(|one| one["reservation"].to_string());
+    assert_eq!(settlements, [fail("original", Value::Null), fail("worker", json!(3))]);
+}
+
+#[tokio::test]
+async fn denial_for_an_unknown_limit_logs_a_throttled_warning() {
+    let log = Unbilled::capture();
+    let body = json!({"code": "unknown_limit", "detail": "no limit old-name"}).to_string();
+    let node = FakeNode::start(move |_, _| Reply::Complete(400, String::new(), body.clone())).await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+    let check = || client.check(Check::new("a", "t").cost([("old-name", 1)]));
+    assert!(join_all([check(), check()]).await.into_iter().all(|one| !one.unwrap().allowed));
+    assert_eq!(log.find("old-name").len(), 1);
+}

@@ -1,4 +1,4 @@
-//! Captures the usage that clients log because they could not bill it.
+//! Captures the usage that clients log because they could not bill it, and their warnings about costs.
 
 use std::sync::{Mutex, Once};
 
@@ -12,7 +12,7 @@ impl Unbilled {
         static LOGGER: Unbilled = Unbilled(Mutex::new(Vec::new()));
         static INSTALL: Once = Once::new();
         INSTALL.call_once(|| log::set_logger(&LOGGER).unwrap());
-        log::set_max_level(log::LevelFilter::Error);
+        log::set_max_level(log::LevelFilter::Warn);
         &LOGGER
     }
 
@@ -30,8 +30,11 @@ impl log::Log for Unbilled {
     }
 
     fn log(&self, record: &log::Record<'_>) {
+        let line = record.args().to_string();
         if self.enabled(record.metadata()) {
-            self.0.lock().unwrap().push(record.args().to_string());
+            self.0.lock().unwrap().push(line);
+        } else if line.starts_with("a check is denied because of its cost") {
+            self.0.lock().unwrap().push(Value::from(line).to_string());
         }
     }
 
