@@ -125,6 +125,9 @@ impl LoadedMeter<'_> {
             grant.used += amount;
             drawn += amount;
             self.meter.periods[period_index].record_draw(&grant.id, amount);
+            if drawn == max {
+                break;
+            }
         }
 
         // The balance changes in the current period, even if the usage belongs to an earlier one.
