@@ -76,7 +76,7 @@ struct List {
     /// Show only this identifier.
     identifier: Option<String>,
     /// The output format.
-    #[arg(long, value_enum, default_value_t = Format::Table, conflicts_with = "json")]
+    #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
 
@@ -108,6 +108,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 
 /// Prints all grants that match, page by page.
 async fn print_list(client: &Client, list: &List, args: &Args) -> Result<ExitCode, Error> {
+    if args.json && !matches!(list.format, Format::Table) {
+        return Err(Error::Setting("--format cannot be used with --json".to_owned()));
+    }
     let first = Request::get(["grants"]).parameter("limit", USAGE_LIMIT_MAX).parameters([
         ("binding", args.binding.clone()),
         ("type", list.r#type.clone()),
