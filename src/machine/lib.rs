@@ -39,6 +39,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 
@@ -142,6 +143,8 @@ struct Transaction<'a> {
     random: [u8; RANDOM_BYTES],
     /// Caches the current day's audit shard and the day, by namespace key.
     today: BTreeMap<[u8; 32], (ObjectRef, u32)>,
+    /// Caches the policies that checks have used, by namespace and type.
+    policies: RefCell<BTreeMap<NamespaceId, BTreeMap<String, policy::PolicyRecord>>>,
     events: Vec<Event>,
 }
 
@@ -404,6 +407,7 @@ impl Machine {
             version,
             random,
             today: BTreeMap::new(),
+            policies: RefCell::default(),
             events: Vec::new(),
         };
         (tx, sessions, keys)
@@ -434,10 +438,11 @@ fn apply_session_group(
         Command::One(operation) => Ok(operation.apply(tx)?),
         Command::Several { key: Some(key), operations } => keys.apply_once(tx, key, operations),
         Command::Several { key: None, operations } => {
-            let results = operations.iter().map(|operation| {
-                Ok(OperationResult { outcome: operation.apply(tx)?, replayed: false })
-            });
-            Ok(Outcome::Several(results.collect::<io::Result<_>>()?))
+            let mut results = Vec::with_capacity(operations.len());
+            for operation in operations {
+                results.push(OperationResult { outcome: operation.apply(tx)?, replayed: false });
+            }
+            Ok(Outcome::Several(results))
         }
         Command::Seed(seed) => settings::apply_seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),

@@ -159,7 +159,7 @@ fn is_final_denial(
             return Ok(true);
         }
         for check in operation.checks() {
-            let rule = catch_rejection(Rule::for_check(&tx.rows, check, tx.now_ms()))?;
+            let rule = catch_rejection(Rule::for_check(tx, check, tx.now_ms()))?;
             if rule.is_ok_and(|rule| rule.is_metered()) {
                 return Ok(true);
             }

@@ -118,7 +118,7 @@ pub(crate) fn set_with_match_order(
             position,
             number: old.map_or(totals.changes, |old| old.number),
         };
-        tx.rows.write(Table::Register, key, &record);
+        write_row(tx, key, Some(&record));
     } else if let Some(old) = old {
         let used = count_use(&tx.rows, *namespace, [type_])?;
         if used != PolicyUse::default() && !confirm {
@@ -127,7 +127,7 @@ pub(crate) fn set_with_match_order(
         removed = Some(used);
         totals.policies -= 1;
         remove_plans_and_terms(tx, old)?;
-        tx.rows.delete(Table::Register, key);
+        write_row(tx, key, None);
     }
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &totals);
     Ok(Outcome::PolicySet { before, removed })
@@ -171,6 +171,31 @@ pub fn find(
     type_: &str,
 ) -> io::Result<Option<PolicyRecord>> {
     read(view, Table::Register, &keys::policy_key(namespace, type_))
+}
+
+/// Reads a policy like [`find`], but only once in a batch.
+pub(super) fn find_cached(
+    tx: &Transaction,
+    namespace: NamespaceId,
+    type_: &str,
+) -> io::Result<Option<PolicyRecord>> {
+    let mut cache = tx.policies.borrow_mut();
+    let policies = cache.entry(namespace).or_default();
+    if let Some(record) = policies.get(type_) {
+        return Ok(Some(record.clone()));
+    }
+    let record = find(&tx.rows, namespace, type_)?;
+    policies.extend(record.clone().map(|record| (type_.to_owned(), record)));
+    Ok(record)
+}
+
+/// Stores or deletes the row of a policy. All such writes must use this function, which clears the cache of [`find_cached`].
+pub(super) fn write_row(tx: &mut Transaction, key: Vec<u8>, record: Option<&PolicyRecord>) {
+    tx.policies.get_mut().clear();
+    match record {
+        Some(record) => tx.rows.write(Table::Register, key, record),
+        None => tx.rows.delete(Table::Register, key),
+    }
 }
 
 /// Lists all policies by namespace and type.

@@ -165,7 +165,7 @@ fn replace_row(
     if rows_delta != 0 || identifiers_delta != 0 {
         policy.rows = policy.rows.saturating_add_signed(rows_delta);
         policy.identifiers = policy.identifiers.saturating_add_signed(identifiers_delta);
-        tx.rows.write(Table::Register, policy_key, &policy);
+        policy::write_row(tx, policy_key, Some(&policy));
         add_to_total(tx, rows_delta)?;
     }
 

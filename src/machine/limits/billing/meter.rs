@@ -140,6 +140,14 @@ impl PeriodUsage {
         (self.start_ms..self.end_ms).contains(&at_ms)
     }
 
+    /// Returns true if the period stays open when its limit's current window becomes `window_ms` at `now_ms` (rule 17).
+    pub(super) fn continues_in(&self, window_ms: Range<u64>, now_ms: u64) -> bool {
+        // The same end is not enough, or a month's usage would count against the allowance of its last day.
+        let is_covered = window_ms.start <= self.start_ms && window_ms.end == self.end_ms;
+        // A period that has only just begun cannot end now, so it becomes the new one.
+        is_covered || now_ms <= self.start_ms
+    }
+
     /// Returns true if the period can be dropped without a trace.
     pub(super) fn is_unused(&self) -> bool {
         self.sums == Sums::default() && !self.was_reserved && !self.is_exhausted && !self.has_ended
@@ -232,14 +240,11 @@ impl Meter {
         if has_new_window {
             let (start_ms, end_ms) = calendar::window_range_ms(limit, now_ms);
             let end_ms = end_ms.min(next_start_ms);
-            // The same end is not enough, or a month's usage would count against the allowance of its last day.
-            let can_continue = start_ms <= period.start_ms && end_ms == period.end_ms;
-            if !can_continue && period.start_ms < now_ms {
+            if !period.continues_in(start_ms..end_ms, now_ms) {
                 period.end_ms = now_ms;
                 period.has_ended = true;
                 return true;
             }
-            // A period that has only just begun cannot end now, so it becomes the new one.
             period.end_ms = end_ms;
         }
 

@@ -158,8 +158,14 @@ impl Account {
     }
 
     fn find_period(&self, limit: &Limit, now_ms: u64) -> Option<&PeriodUsage> {
-        let meter = self.meters.iter().find(|meter| meter.limit.shares_counter(limit))?;
-        meter.periods.iter().find(|period| period.contains(now_ms))
+        let meter = self.find_meter(limit).filter(|_| limit.metered)?;
+        let period = meter.periods.iter().find(|period| period.contains(now_ms))?;
+        if meter.limit.shares_counter(limit) {
+            return Some(period);
+        }
+        // The policy has changed, and no request has been counted under it yet.
+        let (start_ms, end_ms) = calendar::window_range_ms(limit, now_ms);
+        period.continues_in(start_ms..end_ms, now_ms).then_some(period)
     }
 
     /// Decides whether the allowance and the credits of `limit`, less the holds, cover a cost, and reports what would remain.
@@ -555,7 +561,7 @@ pub(crate) fn charge_late(
     }
 
     // Past usage does not count against the current windows of unmetered limits.
-    let mut rule = Rule::for_check(&tx.rows, check, now_ms)?;
+    let mut rule = Rule::for_check(tx, check, now_ms)?;
     rule.retain_limits(&|limit| limit.metered);
     let mut counters = limiter::load_counters(tx, check)?;
     // A charge of 0 reports what remains, and is always allowed.

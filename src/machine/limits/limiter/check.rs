@@ -88,8 +88,12 @@ impl<'a> Evaluation<'a> {
     /// Decides `cost` under the limits that `check` consults.
     fn new(tx: &Transaction, check: &'a Check, cost: &Cost, mode: CountMode) -> ApplyResult<Self> {
         let now_ms = tx.now_ms();
-        let rule = Rule::for_check(&tx.rows, check, now_ms)?;
-        let mut loaded = LoadedCell::read(tx, &check.object, &check.identifier)?;
+        let rule = Rule::for_check(tx, check, now_ms)?;
+        let mut loaded = if rule.limits.iter().all(|limit| limit.metered) {
+            LoadedCell::unread(&check.object, &check.identifier)
+        } else {
+            LoadedCell::read(tx, &check.object, &check.identifier)?
+        };
         let billed = LoadedAccount::for_check(tx, check, &rule)?;
         let account = match &billed {
             Some(billed) => &billed.account,

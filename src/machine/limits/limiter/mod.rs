@@ -194,6 +194,9 @@ pub(crate) fn settle_reserved(
     part: &mut ReservedCounts,
     cost: Option<&Cost>,
 ) -> ApplyResult<()> {
+    if part.claims.unmetered.is_empty() {
+        return Ok(());
+    }
     let now_ms = tx.now_ms();
     let cost_of = |claim: &LimitClaim| actual_cost(&claim.limit, claim.reserved, cost);
 
@@ -290,6 +293,11 @@ impl<'a> LoadedCell<'a> {
         let mut cell = cell.unwrap_or_default();
         cell.correct_times(tx.clock());
         Ok(Self { object, identifier, key, stored, cell })
+    }
+
+    /// Returns an empty cell, for a request that neither reads nor changes counters. It must not be written.
+    fn unread(object: &'a ObjectRef, identifier: &'a str) -> Self {
+        Self { object, identifier, key: Vec::new(), stored: None, cell: Cell::default() }
     }
 
     /// Returns the number of bytes by which one more request would grow the cell.

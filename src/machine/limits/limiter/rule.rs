@@ -11,6 +11,7 @@ use tallykeep_primitives::limit::{Algorithm, Limit};
 use tallykeep_primitives::terms::{LimitChange, Terms};
 
 use super::{CountMode, Counter, Counters};
+use crate::Transaction;
 use crate::command::{Check, CheckLimits};
 use crate::error::ApplyResult;
 use crate::limits::billing::Account;
@@ -105,6 +106,19 @@ impl Rule<'static> {
         let record = terms::find(view, &policy, identifier, now_ms)?;
         Self::new(view, policy, record).map(Some)
     }
+
+    /// Loads a rule like [`Self::load`], but reads its policy only once in a batch.
+    pub(crate) fn load_cached(
+        tx: &Transaction,
+        namespace: NamespaceId,
+        type_: &str,
+        identifier: &str,
+        now_ms: u64,
+    ) -> io::Result<Option<Self>> {
+        let Some(policy) = policy::find_cached(tx, namespace, type_)? else { return Ok(None) };
+        let record = terms::find(&tx.rows, &policy, identifier, now_ms)?;
+        Self::new(&tx.rows, policy, record).map(Some)
+    }
 }
 
 impl<'a> Rule<'a> {
@@ -114,12 +128,12 @@ impl<'a> Rule<'a> {
     }
 
     /// Resolves the rule for a check, with only the limits that its cost consults (rules 5 and 6).
-    pub(crate) fn for_check(view: &dyn View, check: &'a Check, now_ms: u64) -> ApplyResult<Self> {
+    pub(crate) fn for_check(tx: &Transaction, check: &'a Check, now_ms: u64) -> ApplyResult<Self> {
         let Check { object, identifier, cost, limits } = check;
         let rule = match limits {
             CheckLimits::Own(limits) => Some(Self::from_config(limits)),
             CheckLimits::Policy(type_) => {
-                Rule::load(view, object.namespace, type_, identifier, now_ms)?
+                Rule::load_cached(tx, object.namespace, type_, identifier, now_ms)?
             }
         };
         let mut rule = rule.ok_or(Rejection::NoPolicy)?;

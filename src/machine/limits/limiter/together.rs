@@ -17,7 +17,6 @@ use crate::error::catch_rejection;
 use crate::limits::billing::NO_ACCOUNT;
 use crate::object::ObjectId;
 use crate::outcome::{Decision, LimitDecision};
-use crate::table::View;
 
 /// Maximum number of simulations used to find the exact retry time of an atomic check. Two are usually enough, plus one
 /// or two for each change of terms during the wait. But a token bucket that is checked at two different rates
@@ -38,7 +37,7 @@ struct Wait {
 /// Returns the index of a check that would be denied at `at_ms` even with empty counters, because the earlier checks in
 /// `checks` use up its limit.
 pub(crate) fn find_unsatisfiable(
-    view: &dyn View,
+    tx: &Transaction,
     checks: &[Check],
     mode: CountMode,
     at_ms: u64,
@@ -48,7 +47,7 @@ pub(crate) fn find_unsatisfiable(
     if cells.len() == checks.len() {
         return Ok(None);
     }
-    let waits = simulate_checks(view, checks, Cells::new(), mode, at_ms)?;
+    let waits = simulate_checks(tx, checks, Cells::new(), mode, at_ms)?;
     Ok(waits.iter().find(|wait| !wait.is_closed).map(|wait| wait.position))
 }
 
@@ -83,14 +82,14 @@ pub(crate) fn extend_retry_time(
         }
         // A client waits either for the exact time or for whole seconds.
         let mut at_ms = longest.retry_ms.max(tx.now_ms());
-        let mut waits = simulate_checks(&tx.rows, checks, cells.clone(), mode, at_ms)?;
+        let mut waits = simulate_checks(tx, checks, cells.clone(), mode, at_ms)?;
         if waits.is_empty() {
             at_ms = round_retry_ms(at_ms, tx.now_ms());
-            waits = simulate_checks(&tx.rows, checks, cells.clone(), mode, at_ms)?;
+            waits = simulate_checks(tx, checks, cells.clone(), mode, at_ms)?;
         }
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);
         // Waiting does not help checks that can never fit. The retry gets an error instead.
-        if next_ms == at_ms || find_unsatisfiable(&tx.rows, checks, mode, at_ms)?.is_some() {
+        if next_ms == at_ms || find_unsatisfiable(tx, checks, mode, at_ms)?.is_some() {
             break;
         }
         // After the exact trials, each trial at least doubles the wait.
@@ -107,7 +106,7 @@ fn cell_key(check: &Check) -> (ObjectId, &str) {
 /// Simulates the checks at `at_ms`, and returns those that would be denied, with their retry times. Returns an empty
 /// list if any check is rejected.
 fn simulate_checks<'a>(
-    view: &dyn View,
+    tx: &Transaction,
     checks: &'a [Check],
     mut cells: Cells<'a>,
     mode: CountMode,
@@ -115,7 +114,7 @@ fn simulate_checks<'a>(
 ) -> io::Result<Vec<Wait>> {
     let mut waits = Vec::new();
     for (position, check) in (0..).zip(checks) {
-        let Ok(mut rule) = catch_rejection(Rule::for_check(view, check, at_ms))? else {
+        let Ok(mut rule) = catch_rejection(Rule::for_check(tx, check, at_ms))? else {
             return Ok(Vec::new());
         };
         rule.retain_limits(&|limit| !limit.metered);

@@ -151,7 +151,7 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> ApplyResult<Out
 
     if !is_allowed {
         // If the checks exceed a limit even without other requests, no retry can succeed.
-        if let Some(position) = limiter::find_unsatisfiable(&tx.rows, checks, mode, tx.now_ms())? {
+        if let Some(position) = limiter::find_unsatisfiable(tx, checks, mode, tx.now_ms())? {
             return Err(ApplyError::for_check(position, Rejection::CostExceedsLimit));
         }
         recompute_decisions(tx, checks, mode, &mut decisions)?;
@@ -309,7 +309,7 @@ impl ReservedCounts {
     /// Loads the rule that applies to the identifier now, if a policy supplied the limits.
     pub(super) fn load_rule(&self, tx: &Transaction) -> io::Result<Option<Rule<'static>>> {
         let Some(type_) = &self.policy else { return Ok(None) };
-        Rule::load(&tx.rows, self.object.namespace, type_, &self.identifier, tx.now_ms())
+        Rule::load_cached(tx, self.object.namespace, type_, &self.identifier, tx.now_ms())
     }
 }
 
