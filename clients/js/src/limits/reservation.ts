@@ -18,6 +18,8 @@ export const TTL_MS_MAX = 24 * 60 * 60 * 1000;
 /** The id of every reservation that the fallback allowed. These reservations do not exist in the cluster. */
 const LOCAL_ID = "local";
 
+type ScopeOutcome = "succeeded" | "failed";
+
 /**
  * Reserved capacity, until it is committed or released, or expires. A reservation of a metered limit can still be
  * committed after it has expired, for 35 days from its creation, unless `onExpiry` is `charge`.
@@ -75,13 +77,13 @@ export class Reservation {
    */
   async run<Value>(work: (reservation: Reservation) => Value | PromiseLike<Value>): Promise<Value> {
     const { openScopes } = this.#limiter.settlements;
-    const abort = () => this.#endScope({ failed: true });
+    const abort = () => this.#endScope("failed");
     // A Worker may drop a request without ending its scope.
     if (!IS_WORKERS) openScopes.add(abort);
     this.#startRenewal();
     try {
       const value = await work(this);
-      await this.#endScope();
+      await this.#endScope("succeeded");
       return value;
     } catch (error) {
       await abort();
@@ -105,7 +107,7 @@ export class Reservation {
    * handle that was made from the id `local` cannot bill, and throws `local_reservation`.
    */
   async commit(cost?: Cost): Promise<void> {
-    await this.#settle({ action: "commit", cost: mergeCosts(this.#recorded, validateCost("cost", cost)) });
+    await this.#settle("commit", mergeCosts(this.#recorded, validateCost("cost", cost)));
   }
 
   /**
@@ -113,7 +115,7 @@ export class Reservation {
    * @throws {TallykeepError} in the same cases as {@link commit}.
    */
   release(): Promise<void> {
-    return this.#settle({ action: "release" });
+    return this.#settle("release", undefined);
   }
 
   /**
@@ -153,15 +155,18 @@ export class Reservation {
     this.#renewal = undefined;
   }
 
-  async #endScope(outcome?: { failed: true }): Promise<void> {
+  async #endScope(outcome: ScopeOutcome): Promise<void> {
     this.#stopRenewal();
     if (this.#isSettled) return;
     // An error would replace the outcome of the work. The commit has been reported, or is being resent.
-    await this.#settle({ action: "commit", cost: this.#recorded, ...outcome }, { endsScope: true }).catch(() => {});
+    await this.#settle("commit", this.#recorded, outcome).catch(() => {});
   }
 
-  async #settle(fields: Omit<SettleItem, "reservation">, { endsScope = false } = {}): Promise<void> {
-    const item = { reservation: this.id, ...fields };
+  /** @param outcome Set only at the end of a scope. */
+  async #settle(action: SettleItem["action"], cost: Cost | undefined, outcome?: ScopeOutcome): Promise<void> {
+    const item: SettleItem = { reservation: this.id, action, cost };
+    if (outcome === "failed") item.failed = true;
+    const endsScope = outcome !== undefined;
     const settlement = { item, checks: this.#checks, endsScope, mayBeSettled: false };
     const isFirst = !this.#isSettled;
     this.#isSettled = true;

@@ -86,32 +86,30 @@ export class Settlements {
     await this.#outbox.flush(startMs);
   }
 
-  async #post(settlement: Settlement): Promise<void> {
-    expectField(settlement.item.action, await this.#exchange(settlement), "state");
-    this.#outbox.acknowledgedMs = performance.now();
-    this.#outbox.delete(settlement);
-  }
-
-  /** Sends a settlement once, and updates its `mayBeSettled`. */
-  #exchange(settlement: Settlement): Promise<Reply> {
+  /** Sends a settlement once. If that fails, updates its `mayBeSettled`. */
+  #post(settlement: Settlement): Promise<void> {
     const wasInDoubt = settlement.mayBeSettled;
     // The settlement may be abandoned while it is in flight.
     settlement.mayBeSettled = true;
-    const isInDoubt = (request?: WireRequest) => wasInDoubt || request?.mayBeApplied === true;
     return new Promise((resolve, reject) => {
-      this.#batcher.add({
-        json: JSON.stringify(settlement.item),
-        onReply(reply, request) {
+      const onError = (error: unknown, request?: WireRequest) => {
+        settlement.mayBeSettled = wasInDoubt || request?.mayBeApplied === true;
+        reject(error);
+      };
+      const onReply = (reply: Reply, request: WireRequest) => {
+        try {
+          expectField(settlement.item.action, reply, "state");
+        } catch (error) {
+          onError(error, request);
           const { code = "" } = Object(reply.body) as { code?: string };
-          const hasEnded = ENDED_CODES.includes(code);
-          settlement.mayBeSettled = isInDoubt(request) || hasEnded || mayHaveBeenApplied(reply.status, code);
-          resolve(reply);
-        },
-        onError(error, request) {
-          settlement.mayBeSettled = isInDoubt(request);
-          reject(error);
-        },
-      });
+          settlement.mayBeSettled ||= ENDED_CODES.includes(code) || mayHaveBeenApplied(reply.status, code);
+          return;
+        }
+        this.#outbox.acknowledgedMs = performance.now();
+        this.#outbox.delete(settlement);
+        resolve();
+      };
+      this.#batcher.add({ json: JSON.stringify(settlement.item), onReply, onError });
     });
   }
 
