@@ -636,7 +636,7 @@ def test_calling_the_client_from_its_own_log_handler_raises_instead_of_deadlocki
             assert client.check("a", requests=1, window_ms=1).allowed
     finally:
         logging.getLogger("tallykeep").removeHandler(handler)
-    assert [type(error) for error in raised] == [RuntimeError]
+    assert [isinstance(error, RuntimeError) for error in raised] == [True]
 
 
 def test_truncated_request_or_response_is_retried(connect: Connect, nodes: Nodes) -> None:
