@@ -91,14 +91,16 @@ fn revoke(
         tx.rows.write(Table::Billing, keys::grant_key(&billed.key, id), &row);
     } else if let Some(meter) =
         billed.account.meters.iter().find(|meter| meter.name() == grant.limit)
+        && grant.removed > 0
     {
         let rule = Rule::load(&tx.rows, *namespace, type_, identifier, tx.now_ms())?;
         let limit = meter.limit.clone();
         let mut loaded = billed.meter(&tx.rows, &rule.unwrap_or_default(), &limit);
         loaded.current_period()?.sums.credits.revoked += grant.removed;
-        if let Some(stored) = loaded.meter.grants.iter_mut().find(|stored| stored.id == *id) {
-            stored.clone_from(&grant);
-        }
+    }
+    let mut unfinished = billed.account.meters.iter_mut().flat_map(|meter| &mut meter.grants);
+    if let Some(stored) = unfinished.find(|stored| stored.id == *id) {
+        stored.clone_from(&grant);
     }
     billed.write(tx)?;
     Ok(Outcome::Grant { grant: grant.into(), is_replay: false })
