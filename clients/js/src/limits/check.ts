@@ -182,10 +182,14 @@ function normalizeCost(cost: unknown, config?: Limit | Limit[]): Check["cost"] {
   if (cost === undefined) return undefined;
   rejectUnresolved("cost", cost);
   if (typeof cost !== "object" || cost === null || Array.isArray(cost)) return roundCost(cost);
-  const costs = Object.entries(cost).map(([name, one]) => [name, roundCost(one)] as const);
-  const isValid = costs.every(([name, one]) => isValidName(name, LIMIT_NAME_BYTES_MAX) && one !== null);
-  if (!isValid || costs.length === 0 || costs.length > LIMITS_MAX) return null;
-  if (config === undefined || !hasUnknownName(cost, [config].flat())) return Object.fromEntries(costs) as Cost;
+  const names = Object.keys(cost);
+  if (names.length === 0 || names.length > LIMITS_MAX) return null;
+  const rounded: Record<string, unknown> = { ...cost };
+  for (const name of names) {
+    rounded[name] = roundCost(rounded[name]);
+    if (rounded[name] === null || !isValidName(name, LIMIT_NAME_BYTES_MAX)) return null;
+  }
+  if (config === undefined || !hasUnknownName(cost, [config].flat())) return rounded as Cost;
   unknownLimits.recordFailure(`the cost is ${JSON.stringify(cost)}`);
   return null;
 }
