@@ -8,7 +8,7 @@ use tallykeep_primitives::usage::{Payment, Returned};
 
 use super::history::History;
 use super::terms::{find_date, find_period};
-use crate::tests::server::DAY_MS;
+use crate::tests::server::{DAY_MS, JOB_MS_MAX};
 
 /// The nonzero amounts of a statement, keyed by field name or by date.
 pub(super) type Figures = BTreeMap<String, i64>;
@@ -73,12 +73,15 @@ impl Account {
         self.periods.iter().position(|period| period.range_ms.contains(&at_ms))
     }
 
-    /// Returns the billing period that contains `at_ms`. If necessary, opens a new period that overlaps no existing
-    /// period.
+    /// Returns the billing period that contains `at_ms`. If necessary, opens a new period that overlaps no period
+    /// that can still get late usage.
     fn open(&mut self, at_ms: u64) -> &mut Period {
         let at = self.find(at_ms).unwrap_or_else(|| {
             let mut range_ms = find_period(&self.limit, at_ms);
-            for other in &self.periods {
+            let now_ms = self.now_ms.max(at_ms);
+            for other in
+                self.periods.iter().filter(|other| now_ms < other.range_ms.end + JOB_MS_MAX)
+            {
                 match other.range_ms.end <= at_ms {
                     true => range_ms.start = range_ms.start.max(other.range_ms.end),
                     false => range_ms.end = range_ms.end.min(other.range_ms.start),
@@ -382,7 +385,7 @@ impl Account {
     pub(super) fn build_statements(&self) -> Vec<(&Period, Figures)> {
         let mut periods =
             Vec::from_iter(self.periods.iter().filter(|period| !period.amounts.is_empty()));
-        periods.sort_by_key(|period| period.range_ms.start);
+        periods.sort_by_key(|period| period.range_ms.end);
         let mut statements = Vec::new();
         let mut balance = 0;
         for period in periods {

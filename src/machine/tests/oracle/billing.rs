@@ -250,8 +250,8 @@ struct KnownReservation {
     /// both deadlines have passed.
     due_ms: Option<u64>,
     is_expired: bool,
-    /// Whether a renewal has moved the expiry.
-    is_renewed: bool,
+    /// The expiry before any renewal.
+    first_expiry_ms: u64,
     /// The commit or release that settled the reservation, and its time.
     settled: Option<(Settlement, u64)>,
     /// The reserved cost, as the request stated it.
@@ -268,7 +268,7 @@ impl KnownReservation {
         if is_metered && self.on_expiry == OnExpiry::Release {
             return (self.created_ms + JOB_MS_MAX + 1).max(now_ms + KEPT_MS);
         }
-        now_ms + if self.is_renewed { KEPT_MS } else { GRACE_MS }
+        now_ms + if self.first_expiry_ms < now_ms { KEPT_MS } else { GRACE_MS }
     }
 
     /// Returns why `settlement` must be rejected while the reservation is unsettled (rule 13 of `counting.md`).
@@ -511,6 +511,10 @@ impl Oracle {
     fn wait_until(&mut self, until_ms: u64) {
         while self.server.now_ms < until_ms {
             let due = self.reservations.iter().filter_map(|reservation| reservation.due_ms);
+            // The leader also ticks at a renewed reservation's first expiry, which determines when it is removed.
+            let first_expiries =
+                self.reservations.iter().map(|reservation| reservation.first_expiry_ms);
+            let due = due.chain(first_expiries.filter(|at_ms| self.server.now_ms < *at_ms));
             let now_ms = due.chain(self.catalog.next_change_ms(0)).fold(until_ms, u64::min);
             self.server.wait_until(now_ms);
             let before = self.terms();
@@ -648,7 +652,7 @@ impl Oracle {
                 created_ms: now_ms,
                 ttl_ms,
                 is_expired: false,
-                is_renewed: false,
+                first_expiry_ms: new.expires_ms,
                 settled: None,
                 estimate: cost,
                 costs,
@@ -808,7 +812,6 @@ impl Oracle {
             Settlement::Release => (Some(Cost::new(0)), false),
             Settlement::Extend { .. } => {
                 let before_ms = reservation.due_ms.replace(status.expires_ms).unwrap();
-                reservation.is_renewed |= status.expires_ms != before_ms;
                 return verify_renewal(now_ms, reservation.ttl_ms, before_ms, status.expires_ms);
             }
         };
