@@ -526,3 +526,102 @@ test("discovered cluster members are tried only after a configured endpoint fail
   await call();
   assert.deepEqual(contacted, [...Array(4).fill("https://proxy"), "https://member"]);
 });
+
+const VOTERS = ["http://a", "http://b", "http://c"];
+const STANDBY = "http://standby";
+const NAMES = ["http://name-a", "http://name-b", "http://name-c"];
+
+/**
+ * Fakes three voters and a standby. `roles` maps an endpoint to "leader", "no_leader" or "silent". All other endpoints
+ * are followers. `contacted` lists the endpoint of each request.
+ */
+function fakeSites(endpoints, options = {}) {
+  const sites = { roles: {}, contacted: [] };
+  const send = async (url) => {
+    const { origin } = new URL(url);
+    sites.contacted.push(origin);
+    const role = sites.roles[origin];
+    if (role === "silent") return new Promise(() => {});
+    if (role === "no_leader") return Response.json({ code: role }, { status: 503 });
+    const headers = { "Tallykeep-Members": [...VOTERS, STANDBY].join(), "Tallykeep-Standbys": STANDBY };
+    if (role === "leader") headers["Tallykeep-Leader"] = "true";
+    return Response.json({ entries: [] }, { headers });
+  };
+  const client = new Client({ endpoints, fetch: send, ...options });
+  const stub = durableObjects({ client }).RATE_LIMITER.getByName("a");
+  return Object.assign(sites, { client, check: () => stub.fetch("https://any/check", CHECK) });
+}
+
+const assignRole = (endpoints, role) => Object.fromEntries(endpoints.map((endpoint) => [endpoint, role]));
+
+test("the search for the leader starts at the first endpoint and skips a standby", async (t) => {
+  stopClock(t);
+  const { check, contacted } = fakeSites([...VOTERS, STANDBY]);
+  for (const _ of [...VOTERS, ...VOTERS]) assert.equal((await check()).headers.get("Tallykeep-Standbys"), null);
+  assert.deepEqual(contacted, [...VOTERS, ...VOTERS]);
+});
+
+test("a standby is tried after all voters, even those that have failed, until it responds as the leader", async (t) => {
+  stopClock(t);
+  for (const endpoints of [VOTERS, [...VOTERS, STANDBY]]) {
+    const { check, contacted, roles } = fakeSites(endpoints);
+    await check();
+    Object.assign(roles, assignRole(VOTERS, "no_leader"));
+    for (const role of ["follower", "follower", "leader"]) {
+      roles[STANDBY] = role;
+      contacted.length = 0;
+      await check();
+      assert.deepEqual([contacted.slice(0, 3).sort(), contacted.slice(3)], [VOTERS, [STANDBY]]);
+    }
+    contacted.length = 0;
+    for (const _ of [1, 2]) await check();
+    assert.deepEqual(contacted, [STANDBY, STANDBY]);
+  }
+});
+
+test("a silent standby does not delay the retries at the voters", async (t) => {
+  const advance = stopClock(t);
+  const { check, contacted, roles } = fakeSites([...VOTERS, STANDBY]);
+  await check();
+  Object.assign(roles, assignRole(VOTERS, "no_leader"), { [STANDBY]: "silent" });
+  let response;
+  check().then((result) => (response = result));
+  await waitFor("the standby is tried", () => contacted.includes(STANDBY));
+  Object.assign(roles, assignRole(VOTERS, "follower"));
+  // This ends the voters' backoff, but is less than the delay before a hedged attempt.
+  advance(100);
+  await waitFor("a voter responds", () => response, 10_000);
+});
+
+test("checks and queries reach the standby within the default timeout if six other endpoints are silent", async () => {
+  const takeOver = async (call) => {
+    const sites = fakeSites([...NAMES, ...VOTERS, STANDBY]);
+    await call(sites);
+    sites.roles = { ...assignRole([...NAMES, ...VOTERS], "silent"), [STANDBY]: "leader" };
+    await call(sites);
+    assert.equal(sites.contacted.indexOf(STANDBY), 7);
+  };
+  await Promise.all([takeOver(({ check }) => check()), takeOver(({ client }) => client.query())]);
+});
+
+test("a reader of the feed reaches the standby after at most one timeout for each silent voter", async (t) => {
+  const advance = stopClock(t);
+  const { client, roles } = fakeSites([...VOTERS, STANDBY]);
+  await client.query();
+  Object.assign(roles, assignRole(VOTERS, "silent"), { [STANDBY]: "leader" });
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const poll = async () => {
+    let outcome;
+    client.readFeed({ waitMs: 30_000 }).then(
+      () => (outcome = "page"),
+      () => (outcome = "timeout"),
+    );
+    while (!outcome) {
+      await new Promise(setImmediate);
+      advance(100);
+      t.mock.timers.tick(100);
+    }
+    return outcome;
+  };
+  assert.deepEqual([await poll(), await poll(), await poll(), await poll()], ["timeout", "timeout", "timeout", "page"]);
+});

@@ -51,6 +51,8 @@ export class Cluster {
   #nodes: readonly Node[];
   /** The most recent value of the response header `Tallykeep-Members`. */
   #members = "";
+  /** The endpoints in the most recent response header `Tallykeep-Standbys`. */
+  #standbys: readonly string[] = [];
   readonly #unbatched: Queue<(deadlineMs: number) => Promise<void>>;
   /** Index of the node to try first. This is the leader, once the leader has responded. */
   #first = 0;
@@ -104,11 +106,12 @@ export class Cluster {
   sendNow(request: WireRequest, deadlineMs: number): Promise<WireResponse> {
     return new Promise((settle, reject) => {
       const resolve = (response: WireResponse, node: Node) => {
-        this.#learnMembers(node, response.header("tallykeep-members"));
+        this.#learnMembers(node, response);
         this.#selectFirst(node, response.header("tallykeep-leader") !== null);
         settle(response);
       };
-      new Call(request, { nodes: this.#orderNodes(), deadlineMs, resolve, reject }).start();
+      const standbys = this.#findStandbys();
+      new Call(request, { nodes: this.#orderNodes(standbys), standbys, deadlineMs, resolve, reject }).start();
     });
   }
 
@@ -120,8 +123,11 @@ export class Cluster {
   }
 
   /** Replaces the nodes that are not configured with the members that a response from `source` lists. */
-  #learnMembers(source: Node, members: string | null): void {
-    if (members === null || members === this.#members) return;
+  #learnMembers(source: Node, response: WireResponse): void {
+    const members = response.header("tallykeep-members");
+    if (members === null) return;
+    this.#standbys = response.header("tallykeep-standbys")?.split(",", MEMBERS_MAX) ?? [];
+    if (members === this.#members) return;
     this.#members = members;
     // A client never leaves TLS, even if a proxy terminates it.
     const scheme = new URL(source.endpoint).protocol;
@@ -130,17 +136,28 @@ export class Cluster {
     this.#nodes = [...this.#configured, ...urls.map((url) => this.#createNode(url, false))];
   }
 
-  /** Selects the node for the next call: the one that has just responded if it is the leader, or else its successor. */
+  /** Selects the node for the next call: the one that has just responded if it is the leader, or else the next voter. */
   #selectFirst({ endpoint }: Node, isLeader: boolean): void {
     const index = this.#nodes.findIndex((node) => node.endpoint === endpoint);
     // The other members may be unreachable from here, so they are searched only if an endpoint has failed.
     const searched = this.#configured.some((node) => node.avoidUntilMs > 0) ? this.#nodes : this.#configured;
-    this.#first = isLeader && index >= 0 ? index : (index + 1) % searched.length;
+    this.#first = isLeader && index >= 0 ? index : this.#findVoter(searched, index + 1);
   }
 
-  #orderNodes(): Node[] {
+  /** Returns the index of the first voter from `start` on, wrapping around, or 0 if there are only standbys. */
+  #findVoter(nodes: readonly Node[], start: number): number {
+    const indexes = nodes.map((_, offset) => (start + offset) % nodes.length);
+    return indexes.find((index) => !this.#standbys.includes(nodes[index]!.endpoint)) ?? 0;
+  }
+
+  /** Returns the standbys, except one that has become the first node by responding as the leader. */
+  #findStandbys(): Node[] {
+    return this.#nodes.filter(({ endpoint }, index) => index !== this.#first && this.#standbys.includes(endpoint));
+  }
+
+  #orderNodes(standbys: readonly Node[]): Node[] {
     const nowMs = performance.now();
-    const rank = ({ avoidUntilMs }: Node) => (nowMs < avoidUntilMs ? 1 : 0);
+    const rank = (node: Node) => (standbys.includes(node) ? 2 : nowMs < node.avoidUntilMs ? 1 : 0);
     const nodes = this.#nodes.map((_, index, all) => all[(this.#first + index) % all.length]!);
     return nodes.some(rank) ? nodes.sort((a, b) => rank(a) - rank(b)) : nodes;
   }

@@ -66,6 +66,8 @@ interface Candidate {
 export interface CallOptions {
   /** The nodes, in the order in which to try them. */
   readonly nodes: readonly Node[];
+  /** The standbys among the nodes, which come last. */
+  readonly standbys: readonly Node[];
   readonly deadlineMs: number;
   readonly resolve: (response: WireResponse, node: Node) => void;
   readonly reject: (error: unknown) => void;
@@ -126,11 +128,24 @@ export class Call {
     candidate.attempt = attempt;
     candidate.sentAtMs = nowMs;
     candidate.isAbsent = false;
-    this.#hedgeAtMs = request.waitMs ? Infinity : nowMs + (FAST_PATHS.test(request.path) ? HEDGE_MS : SLOW_HEDGE_MS);
+    this.#hedgeAtMs = nowMs + this.#hedgeDelayMs(node, nowMs);
     attempt.result.then(
       (response) => candidate.attempt === attempt && this.#onResponse(candidate, response),
       (cause) => candidate.attempt === attempt && this.#onTransportError(candidate, cause),
     );
+  }
+
+  /** Returns how long the attempt that has just started at `node` delays the next one. */
+  #hedgeDelayMs(node: Node, nowMs: number): number {
+    // A slow or frozen standby must not delay the retries at the voters.
+    if (this.#options.standbys.includes(node)) return 0;
+    const untried = this.#candidates.filter((one) => !one.attempt && one.failures === 0).length;
+    // A long poll does not rely on a node that has failed. Otherwise, polls would alternate between two silent nodes.
+    if (this.#request.waitMs) return node.avoidUntilMs > 0 && untried > 0 ? HEDGE_MS : Infinity;
+    const delayMs = FAST_PATHS.test(this.#request.path) ? HEDGE_MS : SLOW_HEDGE_MS;
+    if (!this.#candidates.some((one) => one.attempt && one.node !== node)) return delayMs;
+    // A whole site may be silent, so the remaining nodes share the remaining time, and the last one is still reached.
+    return Math.min(delayMs, (this.#options.deadlineMs - nowMs) / (untried + 1));
   }
 
   #onResponse(candidate: Candidate, response: WireResponse): void {

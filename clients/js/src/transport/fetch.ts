@@ -63,6 +63,7 @@ function copyResponse(fetched: Response, body: BodyInit | null): Response {
   const headers = new Headers(fetched.headers);
   // A Worker may pass the response on to its own users.
   headers.delete("tallykeep-members");
+  headers.delete("tallykeep-standbys");
   if (headers.has("content-encoding")) {
     // `fetch` has decompressed the body.
     headers.delete("content-encoding");
