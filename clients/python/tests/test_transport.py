@@ -16,6 +16,7 @@ import pytest
 from conftest import Connect, Nodes
 from support.fake import (
     ALLOWED,
+    FakeNode,
     ReceivedRequest,
     Reply,
     allow,
@@ -650,3 +651,109 @@ def test_truncated_request_or_response_is_retried(connect: Connect, nodes: Nodes
     bodies = [None, b'{"refun', b"", b'{"refunded":2}']
     (node,) = nodes(respond)
     assert connect([node.endpoint], timeout_s=60).refund("a", amount=2) == {"refunded": 2}
+
+
+class Sites:
+    """Fake nodes, of which the last is a standby and the three before it are the voters.
+
+    Each node's role is "follower", "leader", "no_leader" or "silent".
+    """
+
+    def __init__(self, nodes: Nodes, count: int = 4) -> None:
+        self.roles = ["follower"] * count
+        self.contacted: list[int] = []
+        self.nodes: list[FakeNode] = nodes(*[self._respond] * count)
+        self.endpoints = [node.endpoint for node in self.nodes]
+
+    def assign(self, voters: str, standby: str) -> None:
+        """Changes the roles, and forgets the earlier requests."""
+        self.roles = [voters] * (len(self.nodes) - 1) + [standby]
+        self.contacted.clear()
+
+    def _respond(self, reply: Reply, _: ReceivedRequest) -> None:
+        index = self.nodes.index(reply.server.node)
+        role = self.roles[index]
+        self.contacted.append(index)
+        if role == "silent":
+            return reply.hang()
+        if role == "no_leader":
+            return reply.problem(503, role)
+        headers = {
+            "Tallykeep-Members": ",".join(self.endpoints[-4:]),
+            "Tallykeep-Standbys": self.endpoints[-1],
+        }
+        if role == "leader":
+            headers["Tallykeep-Leader"] = "true"
+        page = {"entries": [], "count": 0, "cursor": "c", "more": False}
+        reply.json(200, {"results": [{"status": 200, **ALLOWED}], **page}, headers)
+
+
+def test_search_for_the_leader_starts_at_the_first_endpoint_and_skips_a_standby(
+    connect: Connect, nodes: Nodes
+) -> None:
+    sites = Sites(nodes)
+    client = connect(sites.endpoints, timeout_s=60)
+    assert [client.check("a", **LIMIT) for _ in range(6)] == [ALLOWED_DECISION] * 6
+    assert sites.contacted == [0, 1, 2, 0, 1, 2]
+
+
+@pytest.mark.parametrize("configured", [3, 4])
+def test_standby_is_tried_after_all_voters_until_it_responds_as_the_leader(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, configured: int
+) -> None:
+    # The long backoff keeps the client from retrying a voter while the standby responds.
+    monkeypatch.setattr(_nodes, "BACKOFF_S_MIN", 30)
+    sites = Sites(nodes)
+    client = connect(sites.endpoints[:configured], timeout_s=60)
+    client.check("a", **LIMIT)
+    for role in ["follower", "follower", "leader"]:
+        sites.assign("no_leader", role)
+        assert client.check("a", **LIMIT) == ALLOWED_DECISION
+        assert (sorted(sites.contacted[:3]), sites.contacted[3:]) == ([0, 1, 2], [3])
+    sites.assign("follower", "leader")
+    assert [client.check("a", **LIMIT) for _ in range(2)] == [ALLOWED_DECISION] * 2
+    assert sites.contacted == [3, 3]
+
+
+def test_silent_standby_does_not_delay_the_retries_at_the_voters(nodes: Nodes) -> None:
+    sites = Sites(nodes)
+    # The timeout is shorter than the fixture's delay before a hedged attempt.
+    with Client(sites.endpoints, timeout_s=10) as client, ThreadPoolExecutor(1) as threads:
+        client.check("a", requests=1, window_ms=1)
+        sites.assign("no_leader", "silent")
+        call = threads.submit(client.check, "a", requests=1, window_ms=1)
+        wait_for("the standby is tried", lambda: 3 in sites.contacted)
+        sites.assign("follower", "silent")
+        assert call.result() == ALLOWED_DECISION
+
+
+@pytest.mark.parametrize("is_query", [False, True])
+def test_call_reaches_the_standby_within_the_default_timeout_if_six_other_endpoints_are_silent(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, is_query: bool
+) -> None:
+    sites = Sites(nodes, 7)
+    client = connect(sites.endpoints)
+    client.check("a", **LIMIT)
+    monkeypatch.setattr(_nodes, "HEDGE_S", 0.2)
+    sites.assign("silent", "leader")
+    if is_query:
+        client.query()
+    else:
+        assert client.check("a", **LIMIT) == ALLOWED_DECISION
+    assert set(sites.contacted) == set(range(7))
+
+
+def test_reader_of_the_feed_reaches_the_standby_after_one_timeout_for_each_silent_voter(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A real long poll also outlasts the time for which the previous node is avoided.
+    monkeypatch.setattr(_nodes, "AVOID_S", 0.5)
+    monkeypatch.setattr(_nodes, "HEDGE_S", 0.05)
+    sites = Sites(nodes)
+    client = connect(sites.endpoints, timeout_s=1)
+    client.query()
+    sites.assign("silent", "leader")
+    for _ in range(3):
+        with pytest.raises(NoResponseError):
+            client.read_feed(wait_ms=1)
+    assert client.read_feed(wait_ms=1).cursor == "c"

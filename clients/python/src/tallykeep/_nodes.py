@@ -47,6 +47,8 @@ class _Target:
     """The state of one node within one call."""
 
     node: _Node
+    is_standby: bool
+    """False for a standby that has become the first node by responding as the leader."""
     not_before_s: float = 0.0
     """The earliest time for the next attempt. Infinite during an attempt, or if there is none."""
     backoff_s: float = BACKOFF_S_MIN
@@ -63,7 +65,8 @@ class Nodes:
         # The configured nodes, followed by the other members. It is replaced rather than modified,
         # because two threads may use it.
         self._nodes = self._configured + [self._create_node(url) for url in settings.members]
-        self._members = b""
+        # The most recent values of the headers `Tallykeep-Members` and `Tallykeep-Standbys`.
+        self._members = b"", b""
         self._first = 0
         self._waits: set[asyncio.Future[None]] = set()
         self._is_closed = False
@@ -106,7 +109,6 @@ class Nodes:
             message = "not sent: the call was queued in this process for its whole timeout"
             raise NoResponseError(message, code="too_many_calls", retryable=True)
         path, tail = self._build_path(request), self._build_tail(request)
-        hedge_s = math.inf if request.wait_s else HEDGE_READ_S if request.is_read else HEDGE_S
         targets = self._order_nodes()
         in_flight: dict[Connection, _Target] = {}
         ended: list[tuple[_Target, Response | TallykeepError, list[_Target]]] = []
@@ -157,6 +159,7 @@ class Nodes:
                     sent = target.node.pool.send(request.method, path, tail, report, request.stream)
                     in_flight[sent] = target
                     target.not_before_s, target.error = math.inf, None
+                    hedge_s = _hedge_s(request, target, targets, len(in_flight), deadline_s - now_s)
                     start_s = next_s = now_s + hedge_s
                 wait = self._loop.create_future()
                 timer = self._loop.call_later(min(start_s, deadline_s) - now_s, _wake, wait)
@@ -179,36 +182,51 @@ class Nodes:
     def _order_nodes(self) -> list[_Target]:
         """Returns all nodes, in the order in which a new call tries them."""
         now_s, nodes, first = time.monotonic(), self._nodes, self._first
-        nodes = nodes[first:] + nodes[:first]
-        nodes.sort(key=lambda node: node.avoided_until_s > now_s)
-        return [_Target(node) for node in nodes]
+        targets = [
+            _Target(node, index != first and node.pool.endpoint in self._settings.standbys)
+            for index, node in enumerate(nodes)
+        ]
+        targets = targets[first:] + targets[:first]
+        targets.sort(key=lambda one: (one.is_standby, one.node.avoided_until_s > now_s))
+        return targets
 
     def _record_success(self, node: _Node, response: Response, overtaken: list[_Target]) -> None:
         node.avoided_until_s = 0.0
         for target in overtaken:
             target.node.avoided_until_s = time.monotonic() + AVOID_S
-        members = response.headers.get(b"tallykeep-members", self._members)
-        if members != self._members:
+        members = response.headers.get(b"tallykeep-members")
+        standbys = response.headers.get(b"tallykeep-standbys", b"")
+        if members is not None and (members, standbys) != self._members:
             with suppress(ValueError):
-                self._learn_members(node, members)
+                self._learn_members(node, members, standbys)
         nodes = self._nodes
-        self._first = nodes.index(node) if node in nodes else 0
+        first = nodes.index(node) if node in nodes else 0
         if b"tallykeep-leader" not in response.headers:
             # The other members may be unreachable from here, so they are searched only if an
             # endpoint has failed.
             has_failed = any(one.avoided_until_s for one in self._configured)
-            self._first = (self._first + 1) % len(nodes if has_failed else self._configured)
+            first = self._find_voter(nodes if has_failed else self._configured, first + 1)
+        self._first = first
+
+    def _find_voter(self, nodes: list[_Node], start: int) -> int:
+        """Returns the index of the first voter from ``start`` on, wrapping around, or else 0."""
+        for offset in range(len(nodes)):
+            index = (start + offset) % len(nodes)
+            if nodes[index].pool.endpoint not in self._settings.standbys:
+                return index
+        return 0
 
     def _create_node(self, endpoint: str) -> _Node:
         tls = self._settings.ssl_context
         return _Node(Pool(endpoint, tls), Pool(endpoint, tls))
 
-    def _learn_members(self, source: _Node, members: bytes) -> None:
+    def _learn_members(self, source: _Node, members: bytes, standbys: bytes) -> None:
         """Replaces the nodes that are not configured with the members that ``source`` lists."""
-        self._members = members
+        self._members = members, standbys
+        self._settings.standbys = _parse_urls(standbys) if standbys else ()
         urls = self._settings.members = [
             url
-            for url in parse_endpoints(members.decode().split(",")[:MEMBERS_MAX])
+            for url in _parse_urls(members)
             # A client never leaves TLS, even if a proxy terminates it.
             if url.startswith(f"{source.pool.url.scheme}:") and url not in self._settings.endpoints
         ]
@@ -243,6 +261,28 @@ class Nodes:
             headers += f"Content-Type: application/json\r\nContent-Length: {len(request.body)}\r\n"
         request.tail = f"{headers}\r\n".encode() + request.body
         return request.tail
+
+
+def _parse_urls(header: bytes) -> tuple[str, ...]:
+    return parse_endpoints(header.decode().split(",")[:MEMBERS_MAX])
+
+
+def _hedge_s(
+    request: Request[Any], target: _Target, targets: list[_Target], in_flight: int, left_s: float
+) -> float:
+    """Returns how long the attempt that has just started at ``target`` delays the next one."""
+    # A slow or frozen standby must not delay the retries at the voters.
+    if target.is_standby:
+        return 0.0
+    untried = sum(one.not_before_s == 0 for one in targets)
+    if request.wait_s:
+        # A long poll does not rely on a node that has failed. Otherwise, polls would alternate
+        # between two silent nodes.
+        return HEDGE_S if target.node.avoided_until_s and untried else math.inf
+    hedge_s = HEDGE_READ_S if request.is_read else HEDGE_S
+    # A whole site may be silent, so after the first hedged attempt, the remaining nodes share the
+    # remaining time, and the last one is still reached.
+    return min(hedge_s, left_s / (untried + 1)) if in_flight > 1 else hedge_s
 
 
 def _wake(wait: asyncio.Future[None]) -> None:

@@ -16,7 +16,7 @@ _CONNECTION_STRING = re.compile(r"tallykeep(\+https)?://(?:([^@?]+)@)?([^@?]+)(?
 
 @dataclass(slots=True, repr=False)
 class Settings:
-    """The validated arguments of a client. Only the token and the members can change."""
+    """The validated arguments of a client. Only the token and the learned URLs can change."""
 
     endpoints: tuple[str, ...]
     token: str | None
@@ -29,6 +29,8 @@ class Settings:
     renew_reservations: bool
     members: Sequence[str] = ()
     """The learned URLs, with which a new event loop or a forked child starts."""
+    standbys: Sequence[str] = ()
+    """The URLs of the standbys, whether they are configured or learned."""
 
 
 def parse_connection_string(text: str | None) -> tuple[list[str], str | None, str | None]:
