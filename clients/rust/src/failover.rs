@@ -45,6 +45,14 @@ struct Ranking {
     nodes: Vec<Arc<Node>>,
     /// The most recent value of the header `Tallykeep-Members`: the URLs of all nodes, separated by commas.
     members: String,
+    /// The URLs in the most recent header `Tallykeep-Standbys`.
+    standbys: Vec<String>,
+}
+
+impl Ranking {
+    fn is_standby(&self, position: usize) -> bool {
+        self.standbys.contains(&self.nodes[position].endpoint)
+    }
 }
 
 struct Node {
@@ -68,6 +76,8 @@ struct Candidate {
     node: Arc<Node>,
     /// The node's index in [`Ranking::nodes`] when the request started.
     position: usize,
+    /// False for a standby that has become the first node by responding as the leader.
+    is_standby: bool,
     state: State,
     pause: Duration,
     error: Option<Error>,
@@ -88,7 +98,7 @@ impl Nodes {
         wait_for_ready: bool,
     ) -> Self {
         let nodes = endpoints.iter().cloned().map(Node::new).collect();
-        let ranking = Ranking { first: 0, nodes, members: String::new() };
+        let ranking = Ranking { first: 0, nodes, members: String::new(), standbys: Vec::new() };
         Self { endpoints, late_hedge_delay, wait_for_ready, ranking: Mutex::new(ranking) }
     }
 
@@ -113,11 +123,7 @@ impl Nodes {
                 let node = Arc::clone(&candidates[index].node);
                 attempts
                     .push(async move { (index, transport.send(&node.endpoint, request).await) });
-                hedge_at = match request.hedge {
-                    Hedge::Soon => now + HEDGE_DELAY,
-                    Hedge::Late if request.wait.is_zero() => now + self.late_hedge_delay,
-                    Hedge::Late | Hedge::Never => deadline,
-                };
+                hedge_at = now + self.hedge_delay(request, &candidates, index, deadline - now);
                 continue;
             }
             let (index, Failure { error, retry }) = match (next, attempts.is_empty()) {
@@ -128,8 +134,8 @@ impl Nodes {
                 }
                 _ => match timeout_at(next.map_or(deadline, |(at, _)| at), attempts.next()).await {
                     Ok(Some((index, Ok(response)))) => {
-                        self.update_ranking(first, &candidates, index, &response);
                         self.learn_members(&candidates[index].node, &response);
+                        self.update_ranking(first, &candidates, index, &response);
                         return Ok(response);
                     }
                     Ok(Some((index, Err(failure)))) => (index, failure),
@@ -155,6 +161,37 @@ impl Nodes {
         Err(final_error(candidates, last_error, request).with_unknown_outcome(is_unknown))
     }
 
+    /// Returns how long the attempt that has just started at the candidate `index` delays the next one. `left` is the
+    /// time until the deadline.
+    fn hedge_delay(
+        &self,
+        request: &Request,
+        candidates: &[Candidate],
+        index: usize,
+        left: Duration,
+    ) -> Duration {
+        let current = &candidates[index];
+        let is_untried = |one: &&Candidate| one.sent_at().is_none() && one.error.is_none();
+        let untried = candidates.iter().filter(is_untried).count();
+        let delay = match request.hedge {
+            Hedge::Never => return left,
+            // A slow or frozen standby must not delay the retries at the voters.
+            _ if current.is_standby => return Duration::ZERO,
+            Hedge::Soon => HEDGE_DELAY,
+            Hedge::Late if request.wait.is_zero() => self.late_hedge_delay,
+            // A long poll does not rely on a node that has failed. Otherwise, polls would alternate between two silent
+            // nodes.
+            Hedge::Late if untried > 0 && lock(&current.node.avoided_until).is_some() => {
+                return HEDGE_DELAY;
+            }
+            Hedge::Late => return left,
+        };
+        // A whole site may be silent, so after the first hedged attempt, the remaining nodes share the remaining time,
+        // and the last one is still reached.
+        let is_hedged = candidates.iter().filter_map(Candidate::sent_at).count() > 1;
+        if is_hedged { delay.min(left / (untried as u32 + 1)) } else { delay }
+    }
+
     /// Sends a request to one node, without retries.
     pub(crate) async fn send_to(
         &self,
@@ -177,6 +214,7 @@ impl Nodes {
         let candidate = |(position, node)| Candidate {
             node: Arc::clone(node),
             position,
+            is_standby: position != ranking.first && ranking.is_standby(position),
             state: State::ReadyAt(now),
             pause: PAUSE_MIN,
             error: None,
@@ -184,7 +222,8 @@ impl Nodes {
         };
         let mut candidates: Vec<_> = ranking.nodes.iter().enumerate().map(candidate).collect();
         candidates.rotate_left(ranking.first % ranking.nodes.len());
-        candidates.sort_by_cached_key(|one| Some(now) < *lock(&one.node.avoided_until));
+        candidates
+            .sort_by_cached_key(|one| (one.is_standby, Some(now) < *lock(&one.node.avoided_until)));
         (ranking.first, candidates)
     }
 
@@ -205,26 +244,34 @@ impl Nodes {
         }
         let mut ranking = lock(&self.ranking);
         *lock(&winner.node.avoided_until) = None;
+        // The winner's position may have changed, because its response may have replaced the members.
+        let position = ranking.nodes.iter().position(|node| node.endpoint == winner.node.endpoint);
+        let position = position.unwrap_or(0);
         // If `first` has changed, another request has moved on meanwhile, and may have found the leader.
         if response.header("tallykeep-leader") == Some("true") {
-            ranking.first = winner.position;
+            ranking.first = position;
         } else if ranking.first == first {
             // The other members may be unreachable from here, so they are searched only if an endpoint has failed.
             let configured = &ranking.nodes[..self.endpoints.len()];
             let has_failed = configured.iter().any(|node| lock(&node.avoided_until).is_some());
             let count = if has_failed { ranking.nodes.len() } else { configured.len() };
-            ranking.first = (winner.position + 1) % count;
+            let mut successors = (1..=count).map(|offset| (position + offset) % count);
+            ranking.first = successors.find(|next| !ranking.is_standby(*next)).unwrap_or(0);
         }
     }
 
     /// Replaces the nodes that are not configured with the members that a response from `source` lists.
     fn learn_members(&self, source: &Node, response: &Response) {
+        let Some(members) = response.header("tallykeep-members") else { return };
+        let standbys = response.header("tallykeep-standbys").map(parse_urls).unwrap_or_default();
         let mut ranking = lock(&self.ranking);
-        let changed = response.header("tallykeep-members").filter(|new| *new != ranking.members);
-        let Some(members) = changed else { return };
+        ranking.standbys = standbys;
+        if members == ranking.members {
+            return;
+        }
         members.clone_into(&mut ranking.members);
         ranking.nodes.truncate(self.endpoints.len());
-        for url in members.split(',').take(MEMBERS_MAX).flat_map(parse_endpoint) {
+        for url in parse_urls(members) {
             // A client never leaves TLS, even if a proxy terminates it.
             let has_same_scheme = url.split(':').next() == source.endpoint.split(':').next();
             if has_same_scheme && !self.endpoints.contains(&url) {
@@ -232,6 +279,11 @@ impl Nodes {
             }
         }
     }
+}
+
+/// Returns the valid URLs in a comma-separated list.
+fn parse_urls(header: &str) -> Vec<String> {
+    header.split(',').take(MEMBERS_MAX).flat_map(parse_endpoint).collect()
 }
 
 /// Builds the final error of a failed request, including the last error of each node.

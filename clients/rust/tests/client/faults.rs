@@ -1,6 +1,7 @@
 //! Tests failover, retries, batching and error reporting against fake nodes that inject faults.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -742,4 +743,156 @@ async fn background_audit_entry_is_resent_with_its_original_idempotency_key_and_
     assert_eq!(client.log_in_background(&entry).await.unwrap(), None, "a rejection is final");
     let tokens = node.requests().into_iter().map(|sent| sent.headers["authorization"].clone());
     assert!(tokens.eq(["Bearer secret", "Bearer secret", "Bearer secret", "Bearer new"]));
+}
+
+#[derive(Clone, Copy)]
+enum Role {
+    Follower,
+    Leader,
+    /// Responds with `no_leader`, and with this number of seconds in `Retry-After`.
+    NoLeader(u32),
+    Silent,
+}
+
+/// Fake nodes, of which the last is a standby and the three before it are the voters.
+struct Sites {
+    nodes: Vec<FakeNode>,
+    state: Arc<Mutex<SitesState>>,
+}
+
+struct SitesState {
+    voters: Role,
+    standby: Role,
+    headers: String,
+    /// The index of the node that received each request.
+    contacted: Vec<usize>,
+}
+
+impl Sites {
+    async fn start(count: usize) -> Self {
+        const BODY: &str = r#"{"entries":[],"count":0,"cursor":"c","more":false}"#;
+        let state = Arc::new(Mutex::new(SitesState {
+            voters: Role::Follower,
+            standby: Role::Follower,
+            headers: String::new(),
+            contacted: Vec::new(),
+        }));
+        let mut nodes = Vec::new();
+        for index in 0..count {
+            let state = Arc::clone(&state);
+            let respond = move |_: usize, request: &ReceivedRequest| {
+                let mut state = state.lock().unwrap();
+                state.contacted.push(index);
+                let body = if request.path.contains("/check") { ALLOWED } else { BODY };
+                let respond =
+                    |own: &str| Reply::Complete(200, state.headers.clone() + own, body.to_owned());
+                match if index == count - 1 { state.standby } else { state.voters } {
+                    Role::Follower => respond(""),
+                    Role::Leader => respond("tallykeep-leader: true\r\n"),
+                    Role::NoLeader(seconds) => {
+                        problem(503, "no_leader", &format!("retry-after: {seconds}\r\n"))
+                    }
+                    Role::Silent => Reply::Hang,
+                }
+            };
+            nodes.push(node(respond).await);
+        }
+        let sites = Self { nodes, state };
+        let members = &sites.endpoints()[count - 4..];
+        let headers = format!(
+            "tallykeep-members: {}\r\ntallykeep-standbys: {}\r\n",
+            members.join(","),
+            members[3]
+        );
+        sites.state.lock().unwrap().headers = headers;
+        sites
+    }
+
+    fn endpoints(&self) -> Vec<&str> {
+        self.nodes.iter().map(|node| node.endpoint.as_str()).collect()
+    }
+
+    /// Changes the roles, and forgets the earlier requests.
+    fn assign(&self, voters: Role, standby: Role) {
+        let mut state = self.state.lock().unwrap();
+        (state.voters, state.standby) = (voters, standby);
+        state.contacted.clear();
+    }
+
+    fn contacted(&self) -> Vec<usize> {
+        self.state.lock().unwrap().contacted.clone()
+    }
+}
+
+#[tokio::test]
+async fn search_for_the_leader_starts_at_the_first_endpoint_and_skips_a_standby() {
+    let sites = Sites::start(4).await;
+    let client = client(&sites.endpoints(), LONG);
+    for _ in 0..6 {
+        client.query(&Query::default()).await.unwrap();
+    }
+    assert_eq!(sites.contacted(), [0, 1, 2, 0, 1, 2]);
+}
+
+#[tokio::test]
+async fn standby_is_tried_after_all_voters_until_it_responds_as_the_leader() {
+    for configured in [3, 4] {
+        let sites = Sites::start(4).await;
+        let client = client(&sites.endpoints()[..configured], LONG);
+        client.query(&Query::default()).await.unwrap();
+        for role in [Role::Follower, Role::Follower, Role::Leader] {
+            sites.assign(Role::NoLeader(30), role);
+            client.query(&Query::default()).await.unwrap();
+            let mut contacted = sites.contacted();
+            contacted[..3].sort_unstable();
+            assert_eq!(contacted, [0, 1, 2, 3]);
+        }
+        sites.assign(Role::Follower, Role::Leader);
+        for _ in 0..2 {
+            client.query(&Query::default()).await.unwrap();
+        }
+        assert_eq!(sites.contacted(), [3, 3]);
+    }
+}
+
+#[tokio::test]
+async fn silent_standby_does_not_delay_the_retries_at_the_voters() {
+    let sites = Sites::start(4).await;
+    let (client, query) = (client(&sites.endpoints(), LONG), Query::default());
+    client.query(&query).await.unwrap();
+    sites.assign(Role::NoLeader(0), Role::Silent);
+    let elect = async {
+        wait_for("the standby is tried", async || sites.contacted().contains(&3)).await;
+        sites.assign(Role::Follower, Role::Silent);
+    };
+    futures_util::future::join(client.query(&query), elect).await.0.unwrap();
+}
+
+#[tokio::test]
+async fn calls_reach_the_standby_within_the_default_timeout_if_six_other_endpoints_are_silent() {
+    for is_query in [false, true] {
+        let sites = Sites::start(7).await;
+        let client = Client::builder(sites.endpoints()).fallback(Fallback::Fail).build().unwrap();
+        client.query(&Query::default()).await.unwrap();
+        sites.assign(Role::Silent, Role::Leader);
+        if is_query {
+            client.query(&Query::default()).await.unwrap();
+        } else {
+            client.check(Check::new("a", None).limits(LIMIT)).await.unwrap();
+        }
+        assert_eq!(BTreeSet::from_iter(sites.contacted()), BTreeSet::from_iter(0..7));
+    }
+}
+
+#[tokio::test]
+async fn reader_of_the_feed_reaches_the_standby_after_one_timeout_for_each_silent_voter() {
+    let sites = Sites::start(4).await;
+    let (client, filter) = (client(&sites.endpoints(), Duration::from_secs(2)), Filter::default());
+    client.query(&Query::default()).await.unwrap();
+    sites.assign(Role::Silent, Role::Leader);
+    let wait = Duration::from_millis(1);
+    for _ in 0..3 {
+        client.read_feed(&filter, None, wait).await.unwrap_err();
+    }
+    assert_eq!(client.read_feed(&filter, None, wait).await.unwrap().cursor, "c");
 }
