@@ -94,6 +94,8 @@ pub struct HelloRejection {
     pub later: Option<LaterProcess>,
     /// Whether the caller was rejected because its node id was removed from the cluster.
     pub is_removed: bool,
+    /// Whether `recover` on the rejecting node has replaced the caller's incarnation.
+    pub is_replaced: bool,
 }
 
 /// A newer process that has the same node id as the caller.
@@ -107,7 +109,7 @@ pub struct LaterProcess {
 
 impl From<String> for HelloRejection {
     fn from(why: String) -> Self {
-        Self { why, later: None, is_removed: false }
+        Self { why, later: None, is_removed: false, is_replaced: false }
     }
 }
 
@@ -137,6 +139,11 @@ struct IdentityState {
     is_told_removed: bool,
     /// When each removed node, or node of another incarnation, last called, and why it was rejected.
     outsiders: BTreeMap<u64, (Instant, &'static str)>,
+    /// The incarnations that `recover` has replaced on this node.
+    replaced: Vec<Incarnation>,
+    /// The nodes whose latest reply to a hello said that they have replaced this node's incarnation, each with the
+    /// address at which it replied.
+    successors: BTreeMap<u64, String>,
 }
 
 /// A peer's process that this node disconnected because a newer process started with the same node id.
@@ -196,6 +203,17 @@ impl Identity {
             let before = std::mem::replace(&mut known.removed, ids);
             before != known.removed
         });
+    }
+
+    /// Sets the incarnations that `recover` has replaced on this node. Callers that belong to them are told so.
+    pub fn set_replaced(&self, incarnations: Vec<Incarnation>) {
+        self.known.send_modify(|known| known.replaced = incarnations);
+    }
+
+    /// Returns the nodes that claim to have replaced this node's incarnation, each with the address at which this node
+    /// called it. Incoming calls have no effect on the result.
+    pub fn claimed_successors(&self) -> BTreeMap<u64, String> {
+        self.known.borrow().successors.clone()
     }
 
     /// Returns true if node `id` was removed from the cluster. A node often does not receive the log entry that removes
@@ -333,7 +351,9 @@ impl Identity {
                  intended, move that node's data directory away, and restart it",
                 self.cluster, self.id, hello.from
             );
-            return Err(why.into());
+            let replaced = &self.known.borrow().replaced;
+            let is_replaced = hello.incarnation.is_some_and(|theirs| replaced.contains(&theirs));
+            return Err(HelloRejection { is_replaced, ..why.into() });
         }
         if self.is_removed(hello.from) {
             self.record_outsider(hello.from, "was removed");
@@ -360,14 +380,15 @@ impl Identity {
         Ok(self.process_start())
     }
 
-    /// Validates a peer's reply to the handshake message `hello`, and returns the [`Start`] that identifies the peer's
-    /// process.
+    /// Validates the reply to the handshake message `hello`, which was sent to `address`. Returns the [`Start`] that
+    /// identifies the peer's process.
     ///
     /// # Errors
     /// The reason why the connection cannot be used.
     pub(super) fn accept_welcome(
         &self,
         hello: &Hello,
+        address: &str,
         welcome: Result<Option<Start>, HelloRejection>,
     ) -> Result<Option<Start>, String> {
         // Whatever a removed node replies must have no effect.
@@ -376,6 +397,11 @@ impl Identity {
         }
         self.known.send_if_modified(|known| {
             known.is_told_removed = welcome.as_ref().is_err_and(|rejection| rejection.is_removed);
+            if welcome.as_ref().is_err_and(|rejection| rejection.is_replaced) {
+                known.successors.insert(hello.to, address.to_owned());
+            } else {
+                known.successors.remove(&hello.to);
+            }
             false
         });
         match welcome {
@@ -473,6 +499,23 @@ mod tests {
         assert!(node.accept_hello(&Identity::new("c", 2, new).build_hello(3)).is_err());
     }
 
+    #[test]
+    fn only_a_reply_to_its_own_call_tells_a_node_that_its_incarnation_was_replaced() {
+        let [old, new, restored] = [1, 2, 3].map(Incarnation::from);
+        let node = Identity::new("c", 1, Some(old));
+        let successor = Identity::new("c", 4, Some(new));
+        successor.set_replaced(vec![old]);
+        let call = |caller: &Identity, peer: &Identity| {
+            let hello = caller.build_hello(peer.id());
+            caller.accept_welcome(&hello, "there:1", peer.accept_hello(&hello)).unwrap_err();
+            caller.claimed_successors()
+        };
+        assert!(call(&successor, &node).is_empty() && node.claimed_successors().is_empty());
+        assert!(call(&Identity::new("c", 1, Some(restored)), &successor).is_empty());
+        assert_eq!(call(&node, &successor), [(4, "there:1".to_owned())].into());
+        assert!(call(&node, &Identity::new("c", 4, Some(restored))).is_empty());
+    }
+
     #[tokio::test]
     async fn a_node_that_learns_its_cluster_incarnation_id_disconnects_peers_with_another_id() {
         let old = Some(Incarnation::random());
@@ -511,15 +554,18 @@ mod tests {
         assert!(node.accept_hello(&later.build_hello(1)).is_ok());
         node.wait_until_caller_invalid(&greeting).await;
         node.wait_until_link_stale(&own, earlier.process_start()).await;
-        assert!(node.accept_welcome(&own, Ok(earlier.process_start())).is_err());
-        assert_eq!(node.accept_welcome(&own, Ok(later.process_start())), Ok(later.process_start()));
+        assert!(node.accept_welcome(&own, "", Ok(earlier.process_start())).is_err());
+        assert_eq!(
+            node.accept_welcome(&own, "", Ok(later.process_start())),
+            Ok(later.process_start())
+        );
 
         let rejection = node.accept_hello(&greeting);
         assert!(
             rejection.as_ref().is_err_and(|rejection| rejection.later.is_some()),
             "{rejection:?}"
         );
-        earlier.accept_welcome(&greeting, rejection).unwrap_err();
+        earlier.accept_welcome(&greeting, "", rejection).unwrap_err();
         let (later, why) = earlier.wait_until_superseded().await;
         assert_eq!(later, LaterProcess { start: 8, is_running: true });
         assert!(why.contains("node 1 knows of a later start of node 2"), "{why}");
@@ -536,7 +582,7 @@ mod tests {
         node.set_removed([2].into());
         stale().await.unwrap();
 
-        let why = removed.accept_welcome(&hello, node.accept_hello(&hello)).unwrap_err();
+        let why = removed.accept_welcome(&hello, "", node.accept_hello(&hello)).unwrap_err();
         assert_eq!(
             (why.as_str(), removed.is_removed(2)),
             ("node 2 was removed from cluster \"c\"", true)
@@ -544,15 +590,15 @@ mod tests {
         assert!(node.accept_hello(&Identity::new("c", 2, None).build_hello(1)).is_err(), "wiped");
         assert!(node.accept_hello(&started(9, 1).build_hello(1)).is_ok(), "an unknown id");
 
-        assert!(node.accept_welcome(&own, Ok(None)).is_err());
+        assert!(node.accept_welcome(&own, "", Ok(None)).is_err());
         let false_rejection = HelloRejection { is_removed: true, ..String::new().into() };
-        node.accept_welcome(&own, Err(false_rejection)).unwrap_err();
+        node.accept_welcome(&own, "", Err(false_rejection)).unwrap_err();
         assert!(!node.is_removed(1));
 
         // Clear the set of removed nodes, as the `recover` command does. Node 2 must then be
         // accepted again.
         node.set_removed([].into());
-        removed.accept_welcome(&hello, node.accept_hello(&hello)).unwrap();
+        removed.accept_welcome(&hello, "", node.accept_hello(&hello)).unwrap();
         assert!(!removed.is_removed(2));
     }
 

@@ -3,13 +3,15 @@
 //! A frame is `length (4) ‖ request id (8) ‖ kind (1) ‖ payload`, with big-endian numbers. A connection starts with a
 //! [`Hello`] that names the cluster and both nodes. A node rejects a hello that is meant for another node, so a link
 //! can safely try outdated addresses. With TLS, the names must match the certificates of both sides. Replies on a
-//! connection are sent in any order, except replies to appends, which keep the order of arrival.
+//! connection are sent in any order, except replies to appends, which keep the order of arrival. Between the replies,
+//! the receiver acknowledges the bytes that it has read (`flow.rs`).
 //!
 //! This crate defines no calls itself. `raft`, `propose` and `cosign` declare theirs with [`calls!`].
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod bounds;
 mod call;
+mod flow;
 mod identity;
 mod link;
 mod listen;
@@ -33,7 +35,7 @@ use tallykeep_primitives::bounds::FRAME_BYTES_MAX;
 use crate::bounds::GREETING_BYTES_MAX;
 
 /// The version of the protocol. Nodes of different versions reject each other in the handshake.
-const PROTOCOL: u16 = 10;
+const PROTOCOL: u16 = 11;
 
 /// Checks that an address has the form `host:port`. Does not resolve the host.
 ///
@@ -50,6 +52,8 @@ pub fn check_address(address: &str) -> Result<(), String> {
 /// The value of the `kind` byte in the reply frame of a successful call.
 const REPLY_DONE: u8 = 0;
 const REPLY_FAILED: u8 = 255;
+/// The `kind` of a frame that acknowledges bytes. In place of a request id, it has the number of bytes read so far.
+const ACKNOWLEDGEMENT: u8 = 1;
 
 /// Wraps a new connection in a frame codec. Frames are limited to the size of a [`Hello`] at first, because memory for
 /// a frame is allocated before it arrives, and the peer is not identified yet.

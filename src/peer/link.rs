@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 use futures_util::{SinkExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 use tallykeep_primitives::codec;
@@ -19,10 +19,11 @@ use tallykeep_runtime::task_monitor::TaskMonitor;
 use crate::WELCOME;
 
 use super::{
-    Call, Connection, Dial, Hello, Identity, Message, REPLY_DONE, Start, allow_large_frames,
+    ACKNOWLEDGEMENT, Call, Dial, Hello, Identity, Message, REPLY_DONE, Start, allow_large_frames,
     encode_frame, with_frame_codec,
 };
 use crate::bounds::{LINK_QUEUE_MAX, PEER_LINE_INTERVAL};
+use crate::flow::Paced;
 
 /// The timeout for establishing a connection, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -46,7 +47,8 @@ struct Request {
 
 impl Link {
     /// Creates a link from this node (`identity`) to node `to`. The link uses `dial` to connect to one of `addresses`.
-    /// A connection is closed if a reply is pending and the peer has sent nothing for `reply_timeout`. The `essential`
+    /// A connection is closed if a reply is pending and the peer has sent nothing for `reply_timeout`. The peer
+    /// acknowledges the parts of a large request, so a transfer that makes progress does not time out. The `essential`
     /// monitor is notified if the link's task exits.
     pub fn new(
         dial: Arc<dyn Dial>,
@@ -172,7 +174,7 @@ impl Peer {
         &self,
         address: &str,
         hello: &Hello,
-    ) -> Result<(Framed<Box<dyn Connection>, LengthDelimitedCodec>, Option<Start>), String> {
+    ) -> Result<(Framed<Paced, LengthDelimitedCodec>, Option<Start>), String> {
         let unreached = |error: io::Error| {
             // An unreachable peer is ordinary, and reported elsewhere. A bad certificate needs an operator, and rustls
             // reports it with this kind.
@@ -181,17 +183,19 @@ impl Peer {
             }
             format!("cannot reach peer: {error}")
         };
-        let mut connection =
-            with_frame_codec(self.dial.dial(self.to, address).await.map_err(unreached)?);
+        let connection = self.dial.dial(self.to, address).await.map_err(unreached)?;
+        let mut connection = with_frame_codec(Paced { connection, window: Arc::default() });
+        let began = Instant::now();
         connection.send(Bytes::from(codec::encode(hello))).await.map_err(unreached)?;
         let welcome = match connection.next().await {
             Some(frame) => frame.map_err(unreached)?,
             None => return Err(unreached(reset_error("the peer closed the connection"))),
         };
+        connection.get_ref().window.lock().set_round_trip(began.elapsed());
         let start = WELCOME
             .decode(&welcome)
             .map_err(|error| error.to_string())
-            .and_then(|welcome| self.identity.accept_welcome(hello, welcome))
+            .and_then(|welcome| self.identity.accept_welcome(hello, address, welcome))
             .inspect_err(|reason| self.log_failure(address, reason))?;
         allow_large_frames(&mut connection);
         Ok((connection, start))
@@ -205,8 +209,12 @@ impl Peer {
 }
 
 /// The calls that wait for a reply, by request id.
+#[derive(Default)]
 struct PendingReplies {
     replies: BTreeMap<u64, oneshot::Sender<Result<Bytes, CallError>>>,
+    /// Whether a request is only partly written. The peer must then respond even if that call was cancelled, because
+    /// later requests wait behind it.
+    is_writing: bool,
     /// The time since which a reply has been pending and the peer has sent nothing. Cancelling a call does not reset
     /// this time, because callers with short timeouts would otherwise keep a dead connection open indefinitely.
     silent_since: Option<Instant>,
@@ -217,19 +225,21 @@ struct PendingReplies {
 /// Writing and reading are independent. If a blocked writer kept this side from reading, both sides could wait for
 /// each other.
 async fn run_connection(
-    connection: Framed<Box<dyn Connection>, LengthDelimitedCodec>,
+    connection: Framed<Paced, LengthDelimitedCodec>,
     reply_timeout: Duration,
     first: Request,
     waiting: &mut mpsc::Receiver<Request>,
 ) {
+    let window = connection.get_ref().window.clone();
     let (mut sink, mut stream) = connection.split();
-    let pending = Mutex::new(PendingReplies { replies: BTreeMap::new(), silent_since: None });
+    let pending = Mutex::new(PendingReplies::default());
     let write = async {
         let mut next_id = 0u64;
         let mut call = Some(first);
         loop {
             let Some(Request { kind, payload, reply }) = call.take() else {
-                timeout(reply_timeout, sink.flush()).await??;
+                sink.flush().await?;
+                pending.lock().is_writing = false;
                 call = waiting.recv().await;
                 if call.is_none() {
                     return Err(reset_error("the link was closed"));
@@ -246,8 +256,9 @@ async fn run_connection(
                 let mut pending = pending.lock();
                 pending.silent_since.get_or_insert_with(Instant::now);
                 pending.replies.insert(next_id, reply);
+                pending.is_writing = true;
             }
-            timeout(reply_timeout, sink.feed(encode_frame(next_id, kind, &payload))).await??;
+            sink.feed(encode_frame(next_id, kind, &payload)).await?;
             // Queued calls are fed before the flush, so that many small frames share one write.
             call = waiting.try_recv().ok();
         }
@@ -260,28 +271,30 @@ async fn run_connection(
             }
             let id = frame.get_u64();
             let kind = frame.get_u8();
-            let result = match kind {
-                REPLY_DONE => Ok(frame.freeze()),
-                _ => Err(CallError::Failed(String::from_utf8_lossy(&frame).into_owned())),
-            };
             let mut pending = pending.lock();
-            if let Some(reply) = pending.replies.remove(&id) {
+            if kind == ACKNOWLEDGEMENT {
+                window.lock().acknowledge(id);
+            } else if let Some(reply) = pending.replies.remove(&id) {
+                let result = match kind {
+                    REPLY_DONE => Ok(frame.freeze()),
+                    _ => Err(CallError::Failed(String::from_utf8_lossy(&frame).into_owned())),
+                };
                 // The caller may have given up.
                 let _ = reply.send(result);
             }
-            pending.silent_since = (!pending.replies.is_empty()).then(Instant::now);
+            let is_waiting = pending.is_writing || !pending.replies.is_empty();
+            pending.silent_since = is_waiting.then(Instant::now);
         }
         Err(reset_error("the peer closed the connection"))
     };
     let watch = async {
-        let mut ticks = interval(reply_timeout / 4);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
+            let silent_since = pending.lock().silent_since.unwrap_or_else(Instant::now);
+            sleep_until(silent_since + reply_timeout).await;
             let mut pending = pending.lock();
             pending.replies.retain(|_, reply| !reply.is_closed());
             let silent = pending.silent_since.map_or(Duration::ZERO, |since| since.elapsed());
-            if silent > reply_timeout {
+            if silent >= reply_timeout {
                 let message = format!("the peer sent nothing for {} ms", silent.as_millis());
                 return Err(reset_error(message));
             }
@@ -317,7 +330,7 @@ mod tests {
         let running = async {
             let first = waiting.recv().await.unwrap();
             run_connection(
-                with_frame_codec(Box::new(here) as _),
+                with_frame_codec(Paced { connection: Box::new(here), window: Arc::default() }),
                 reply_timeout,
                 first,
                 &mut waiting,

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::{FutureExt, SinkExt, StreamExt, stream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio_util::io::InspectReader;
 
 use tallykeep_primitives::codec;
 use tallykeep_runtime::log_throttle::LogThrottle;
@@ -19,12 +20,13 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use crate::WELCOME;
 
 use super::{
-    Accept, Caller, Connection, Hello, HelloRejection, Identity, REPLY_DONE, REPLY_FAILED, Router,
-    Start, allow_large_frames, encode_frame, network_of, with_frame_codec,
+    ACKNOWLEDGEMENT, Accept, Caller, Connection, Hello, HelloRejection, Identity, REPLY_DONE,
+    REPLY_FAILED, Router, Start, allow_large_frames, encode_frame, network_of, with_frame_codec,
 };
 use crate::bounds::{
     APPENDS_IN_FLIGHT_MAX, PEER_CONNECTIONS_MAX, PEER_LINE_INTERVAL, PEER_REQUESTS_MAX,
 };
+use crate::flow::ACKNOWLEDGE_BYTES;
 
 /// The timeout for receiving a caller's first frame, including the TLS handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -139,6 +141,14 @@ async fn serve_connection(
     throttle: &LogThrottle,
     router: &Router,
 ) -> io::Result<()> {
+    let (read_counter, mut bytes_read) = watch::channel(0);
+    let connection = InspectReader::new(connection, move |bytes: &[u8]| {
+        read_counter.send_if_modified(|total: &mut u64| {
+            let acknowledgements = *total / ACKNOWLEDGE_BYTES;
+            *total += bytes.len() as u64;
+            *total / ACKNOWLEDGE_BYTES > acknowledgements
+        });
+    });
     let mut connection = with_frame_codec(connection);
     let Ok(Some(frame)) = timeout_at(deadline, connection.next()).await else { return Ok(()) };
     let hello: Hello = codec::decode(&frame?)?;
@@ -156,8 +166,16 @@ async fn serve_connection(
     let (replies, mut done) = mpsc::channel::<Reply>(PEER_REQUESTS_MAX);
     let permits = Arc::new(Semaphore::new(PEER_REQUESTS_MAX));
     let write = async {
-        while let Some(reply) = done.recv().await {
-            sink.feed(encode_reply(reply)).await?;
+        loop {
+            let frame = tokio::select! {
+                biased;
+                Ok(()) = bytes_read.changed() => {
+                    encode_frame(*bytes_read.borrow_and_update(), ACKNOWLEDGEMENT, &[])
+                }
+                Some(reply) = done.recv() => encode_reply(reply),
+                else => break,
+            };
+            sink.feed(frame).await?;
             while let Ok(reply) = done.try_recv() {
                 sink.feed(encode_reply(reply)).await?;
             }
