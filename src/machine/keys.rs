@@ -162,6 +162,12 @@ pub fn account_key(namespace: NamespaceId, type_hash: u64, identifier: &str) -> 
     [ACCOUNT, &namespace.0, &type_hash.to_be_bytes(), identifier.as_bytes()].concat()
 }
 
+/// Returns the key range of all accounts.
+pub fn account_range() -> (Vec<u8>, Vec<u8>) {
+    // No byte of an identifier is 0xff.
+    (ACCOUNT.to_vec(), [ACCOUNT, &[0xff; 17]].concat())
+}
+
 /// Returns the key of the row with the totals of a type's accounts. The row is absent if all totals are 0.
 pub fn type_totals_key(namespace: NamespaceId, type_: &str) -> Vec<u8> {
     [&b"type/"[..], &namespace.0, &type_hash(type_).to_be_bytes()].concat()
@@ -171,6 +177,12 @@ pub fn type_totals_key(namespace: NamespaceId, type_: &str) -> Vec<u8> {
 /// finds the last period that began by a given time.
 pub fn period_key(account: &[u8], limit: &str, start_ms: u64) -> Vec<u8> {
     [&[0], &hash_name(account, limit)[..], &(!start_ms).to_be_bytes()].concat()
+}
+
+/// Returns the public key of the statement for a period of the account with the key `account`, as 32 hexadecimal digits.
+/// Receivers store these keys, so the derivation must never change.
+pub fn statement_key(account: &[u8], limit: &str, start_ms: u64) -> String {
+    hex::encode(hash_name(&period_key(account, limit, start_ms), "statement"))
 }
 
 /// Returns the key of a finished grant of the account with the key `account`.

@@ -111,6 +111,10 @@ impl Returned {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Statement {
+    /// A text that depends only on the account, the limit and the period's start. If a restored or recovered cluster issues
+    /// the period's statement again, that statement has the same key. Omitted for corrections and open periods.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
     /// The limit's name.
     pub limit: String,
     /// When the period begins, in ms since the Unix epoch.

@@ -222,6 +222,9 @@ pub fn revision(view: &dyn View) -> io::Result<u64> {
     Ok(load_totals(view)?.changes)
 }
 
-pub(crate) fn load_totals(view: &dyn View) -> io::Result<PolicyTotals> {
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn load_totals(view: &dyn View) -> io::Result<PolicyTotals> {
     Ok(read(view, Table::Register, keys::POLICIES)?.unwrap_or_default())
 }

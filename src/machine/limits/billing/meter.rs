@@ -325,6 +325,7 @@ impl Meter {
             record.lost_ms.iter().any(|&(from_ms, to_ms)| from_ms < end_ms && start_ms <= to_ms);
         let zone = period.time_zone.as_ref();
         Statement {
+            key: None,
             limit: self.name().to_owned(),
             start_time: start_ms,
             end_time: end_ms,

@@ -24,7 +24,7 @@ use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::Limit;
-use tallykeep_primitives::usage::{Action, UsageEntry};
+use tallykeep_primitives::usage::{Action, Statement, UsageEntry};
 
 use self::meter::LoadedMeter;
 use super::limiter::{self, CountMode, Rule};
@@ -516,7 +516,8 @@ impl<'a> LoadedAccount<'a> {
                 if period.has_statement {
                     self.actions.push(Action::Correction(statement));
                 } else {
-                    self.actions.push(Action::Statement(statement));
+                    let key = Some(keys::statement_key(&self.key, meter.name(), period.start_ms));
+                    self.actions.push(Action::Statement(Statement { key, ..statement }));
                 }
                 period.has_statement = true;
             }
