@@ -16,6 +16,7 @@ mod prune;
 mod schedule;
 mod store;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -33,7 +34,7 @@ use tallykeep_machine::audit::signers::load_signers;
 use tallykeep_raft::Node;
 use tallykeep_runtime::background::{self, blocking};
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_storage::{DiskSpace, disk_space};
+use tallykeep_storage::{DiskSpace, disk_space, is_on_network_file_system};
 
 pub use file::BackupFile;
 pub use find::find;
@@ -69,6 +70,7 @@ pub struct Backups {
 /// What the node knows about its backups. Most of it is reported in [`tallykeep_api_types::Backups`].
 #[derive(Clone, Default)]
 struct Status {
+    is_remote: bool,
     newest_ms: Option<u64>,
     error: Option<String>,
     deleted_for_space: bool,
@@ -109,13 +111,21 @@ impl Backups {
         self.store.dir()
     }
 
+    /// Returns true if the backups are stored in a bucket or on a network file system.
+    pub async fn is_remote(&self) -> bool {
+        let Some(dir) = self.dir().map(Path::to_owned) else { return true };
+        blocking(move || Ok(is_on_network_file_system(&dir))).await.unwrap_or(false)
+    }
+
     /// Returns the backup status that is shown to operators.
     pub fn status_report(&self) -> tallykeep_api_types::Backups {
-        let Status { newest_ms, error, deleted_for_space, broken, .. } = self.status.lock().clone();
+        let Status { is_remote, newest_ms, error, deleted_for_space, broken, .. } =
+            self.status.lock().clone();
         let url = self.store.url.clone();
         let interval_ms = self.schedule.interval_ms;
         tallykeep_api_types::Backups {
             url,
+            remote: is_remote,
             newest_time: newest_ms,
             interval_ms,
             error,
@@ -208,6 +218,9 @@ impl Backups {
         due_since: &mut Option<Instant>,
     ) -> io::Result<Option<Value>> {
         let Some(incarnation) = incarnation(node) else { return Ok(None) };
+        // The file system may be mounted after the node has started.
+        let is_remote = self.is_remote().await;
+        self.status.lock().is_remote = is_remote;
         self.store.create_dir().await?;
         let own = self.list(incarnation).await?;
         self.status.lock().newest_ms = own.verified.last().map(|newest| newest.time_ms);
@@ -246,8 +259,11 @@ impl Backups {
 
     /// Returns how long this node waits for other nodes to create a due backup. The order is fixed, because only the
     /// backups of one node share files. The highest id comes first, because the lowest is usually the first leader.
+    /// Standbys come last, because they may lag, and may be far from the backup location.
     fn stagger_delay(&self, node: &Node) -> Duration {
-        let before = node.members().into_iter().filter(|id| *id > node.id());
+        let standbys = node.standbys();
+        let turn = |id: u64| (standbys.contains(&id), Reverse(id));
+        let before = node.members().into_iter().filter(|id| turn(*id) < turn(node.id()));
         before.map(|_| self.schedule.stagger_interval()).sum()
     }
 

@@ -18,3 +18,5 @@ pub const NODES_MAX: usize = 7;
 pub const LOG_RECENT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Number of removed node ids at which a cluster stops adding nodes, because it must remember each of these ids.
 pub const REMOVED_NODES_MAX: usize = 10_000;
+/// Number of incarnations that a node remembers having replaced with `recover`.
+pub const REPLACED_INCARNATIONS_MAX: usize = 16;

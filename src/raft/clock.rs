@@ -225,7 +225,7 @@ impl Node {
     pub async fn next_batch_time(&self, term: u64) -> Option<BatchTime> {
         let inner = &self.inner;
         if !inner.steady_time().is_known && inner.lock_timekeeper().0.stamped_term != term {
-            inner.peers.refresh_all().await;
+            inner.peers.refresh_except_standbys().await;
         }
         let mut start_at_ms = None;
         if !inner.steady_time().is_known {

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Node {
     /// Physically erases all overwritten or deleted values in `ranges`, and purges the log up to the last applied
     /// entry. When this returns, none of this node's files contains the values. A node that lacks the purged entries
-    /// then needs a snapshot.
+    /// then needs a snapshot. A standby gets a minute to store these entries, and is then left behind.
     ///
     /// # Errors
     /// [`EraseError::Busy`] if a query, a backup, or a node that is catching up still needs an older state after the
@@ -27,9 +27,12 @@ impl Node {
     pub async fn erase(&self, ranges: Vec<KeyRange>) -> Result<(), EraseError> {
         let inner = &self.inner;
         // Checked again below. This early check avoids wasted work.
-        retry_while_busy(|| ready(inner.check_old_data_unused())).await?;
+        retry_while_busy(|| ready(inner.check_no_voter_lags())).await?;
         // Read from the state, because the caller may have seen an entry there that `progress` does not include yet.
         let applied = inner.state.position().index.unwrap_or(0);
+        let waited = retry_while_busy(|| ready(inner.check_standbys_have(applied))).await;
+        let leaves_standby =
+            waited.inspect_err(|why| tracing::warn!(%why, "erasing without a standby")).is_err();
         let state = inner.state.clone();
         blocking(move || Ok(state.erase(&ranges))).await??;
         // Two snapshots, because the first may already have been in progress, using the older files.
@@ -37,8 +40,12 @@ impl Node {
             let before = inner.newest_snapshot_number();
             retry_while_busy(|| inner.ensure_newer_snapshot(before)).await?;
         }
-        retry_while_busy(|| ready(inner.check_old_data_unused())).await?;
+        retry_while_busy(|| ready(inner.check_no_voter_lags())).await?;
+        if leaves_standby {
+            inner.discard_log(applied).await?;
+        }
         retry_while_busy(|| inner.ensure_log_purged(applied)).await?;
+        retry_while_busy(|| ready(inner.check_old_snapshots_removed())).await?;
         let log = inner.log.clone();
         blocking(move || Ok(log.erase_purged())).await?
     }
@@ -46,11 +53,30 @@ impl Node {
 
 /// The steps of an erasure. Each fails with [`EraseError::Busy`] until its goal is reached.
 impl Inner {
-    /// Checks that no follower, backup or transfer needs an older snapshot or older log entries.
-    fn check_old_data_unused(&self) -> Result<(), EraseError> {
-        if let Some(node) = self.lagging_follower() {
-            return Err(Busy(format!("node {node} is catching up")));
+    /// Checks that no follower, other than a standby, needs an older snapshot or older log entries.
+    fn check_no_voter_lags(&self) -> Result<(), EraseError> {
+        let standbys = self.members().standbys;
+        match self.lagging_follower(|node| !standbys.contains(&node)) {
+            Some(node) => Err(Busy(format!("node {node} is catching up"))),
+            None => Ok(()),
         }
+    }
+
+    /// Checks that all standbys have stored the entry `index`. A follower checks this too, because it may be the next
+    /// leader.
+    fn check_standbys_have(&self, index: u64) -> Result<(), EraseError> {
+        let lacks_entry = |node: &u64| {
+            let last_log = self.peers.last_status_of(*node).and_then(|status| status.last_log);
+            *node != self.settings.id && last_log < Some(index)
+        };
+        match self.members().standbys.into_iter().find(lacks_entry) {
+            Some(node) => Err(Busy(format!("node {node} is behind"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that no backup or transfer keeps an older snapshot.
+    fn check_old_snapshots_removed(&self) -> Result<(), EraseError> {
         match self.snapshots.has_no_stale_dirs()? {
             true => Ok(()),
             false => Err(Busy("a snapshot or a backup is being created or transferred".to_owned())),

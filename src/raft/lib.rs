@@ -39,7 +39,8 @@
 //! | `recovery/corruption.rs` | | how a node recovers once its data cannot be trusted |
 //! | `recovery/backup.rs`, `recovery/restore.rs` | | backups |
 //! | `recovery/survivor.rs` | | disaster recovery: one survivor continues alone |
-//! | `recovery/salvage.rs` | | the audit entries of a data directory that may be corrupt |
+//! | `recovery/probe.rs` | | whether the other nodes have a leader, asked while this node is stopped |
+//! | `recovery/salvage.rs` | | the audit entries and accounts of a data directory that may be corrupt |
 //!
 //! Invariants: a node does not vote before it has joined its cluster. A proposal is appended in the term in which it
 //! got its timestamp, or not at all. An error in storage, or while applying an entry, stops the node.
@@ -87,7 +88,7 @@ pub use recovery::corruption::quarantine_when_safe;
 pub use recovery::restore::{Stores, initialize_restored};
 pub use recovery::salvage::{Salvage, SalvagedLog};
 pub use recovery::survivor::{LastEntry, Survivor};
-pub use types::{NodeAddress, TypeConfig};
+pub use types::{MemberRecord, NodeAddress, TypeConfig};
 
 use consensus::compact;
 use consensus::snapshot;

@@ -101,6 +101,9 @@ pub(crate) struct Inner {
     pub(super) peers: Arc<Peers>,
     pub(super) verdict: watch::Sender<Verdict>,
     pub(super) disk: watch::Sender<Disk>,
+    /// The index up to which the log is purged, or must be purged without waiting for followers. A transfer to a
+    /// follower that needs these entries is abandoned.
+    pub(super) discarded: watch::Sender<u64>,
     pub(super) log: Arc<dyn LogStorage>,
     pub(super) synced: Arc<SyncTracker>,
     pub(super) state: Arc<dyn StateStorage>,
@@ -146,6 +149,7 @@ impl Node {
                 metadata.join.state = JoinState::Rejoining;
             }
             let identity = Identity::new(cluster, id, metadata.join.incarnation);
+            identity.set_replaced(metadata.join.replaced.clone());
             let addresses = AddressBook::new(settings.members.clone());
             let version_max = settings.version_max;
             let (mut machine, progress) =
@@ -174,9 +178,11 @@ impl Node {
             ));
             let verdict = watch::Sender::new(Verdict::default());
             let tie_breaker = Arc::new(PreVoteTieBreaker::new(id));
+            let discarded = watch::Sender::new(0);
             let network = Network::new(
                 peers.clone(),
                 verdict.subscribe(),
+                discarded.subscribe(),
                 tie_breaker.clone(),
                 progress.clone(),
                 corruption.clone(),
@@ -201,6 +207,7 @@ impl Node {
                 peers,
                 verdict,
                 disk: watch::Sender::new(Disk::Ample),
+                discarded,
                 log,
                 synced,
                 state,
@@ -225,8 +232,8 @@ impl Node {
     }
 
     /// Joins the cluster, after determining whether this node is new, restored, restarted or has lost its data. Returns
-    /// only if this process must exit because a later process has run as the same node. The peer listener must be
-    /// running.
+    /// only if this process must exit: a later process has run as the same node, or a member has replaced the cluster.
+    /// The peer listener must be running.
     ///
     /// # Errors
     /// If the data directory cannot be written, if Raft has stopped, or if this node was restored from a backup and
@@ -299,6 +306,11 @@ impl Node {
     /// Returns the ids of the voters in the newest membership in this node's log.
     pub fn voters(&self) -> BTreeSet<u64> {
         self.inner.members().voters.into_iter().flatten().collect()
+    }
+
+    /// Returns the ids of the standbys in the newest membership in this node's log.
+    pub fn standbys(&self) -> BTreeSet<u64> {
+        self.inner.members().standbys
     }
 
     /// Returns true if this node has joined its cluster. Until then, the membership in its log may be incomplete.
@@ -405,7 +417,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the round-trip time to the farthest reachable peer, excluding queueing delays.
+    /// Returns the round-trip time to the farthest reachable voter, excluding queueing delays.
     pub fn round_trip(&self) -> Duration {
         self.inner.peers.round_trip()
     }

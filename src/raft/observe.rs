@@ -12,8 +12,8 @@ use tallykeep_storage::{Quarantine, disk_space};
 
 use super::node::{Inner, Node};
 
-const ROLES: [Role; 5] =
-    [Role::Leader, Role::Follower, Role::Candidate, Role::Learner, Role::Joining];
+const ROLES: [Role; 6] =
+    [Role::Leader, Role::Follower, Role::Candidate, Role::Learner, Role::Standby, Role::Joining];
 
 impl Node {
     /// Updates the Raft and disk space gauges.
@@ -68,6 +68,11 @@ impl Inner {
         gauges.raft_purged.set(to_gauge(metrics.purged.map(|id| id.index)));
         gauges.command_version.set(i64::from(self.progress.borrow().version));
         // Only the leader tracks the replication progress of other nodes.
+        gauges.standby_lag_seconds.reset();
+        for (node, lag_ms) in status.standby_lags_ms {
+            let lag_of = gauges.standby_lag_seconds.with_label_values(&[&node.to_string()]);
+            lag_of.set(lag_ms as f64 / 1000.0);
+        }
         gauges.raft_lag_entries.reset();
         let last = status.last_log.unwrap_or(0);
         for (node, matching) in metrics.replication.into_iter().flatten() {

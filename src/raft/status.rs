@@ -1,5 +1,6 @@
 //! This node's readiness, and the cluster's status report.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use openraft::ServerState;
@@ -7,7 +8,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use tallykeep_api_types::{Member, Role, StateHash, View};
 
-use super::membership::join::PeerRecord;
+use super::consensus::apply::Progress;
+use super::membership::join::{JoinState, PeerRecord};
+use super::membership::members::Members;
 use super::membership::peers::Status;
 use super::node::{Inner, Node};
 
@@ -17,9 +20,9 @@ impl Node {
         self.inner.raft.metrics().borrow_watched().current_term
     }
 
-    /// Returns the `host:port` at which clients reach each member, by node id, according to this node's log.
-    pub fn client_addresses(&self) -> impl Iterator<Item = (u64, String)> + use<> {
-        self.inner.members().nodes.into_iter().map(|(id, node)| (id, node.http))
+    /// Returns the members according to this node's log, ordered by id.
+    pub fn describe_members(&self) -> Vec<Member> {
+        self.inner.members().describe().collect()
     }
 
     /// Returns the newest command version that all nodes support, or `None` if any node's version is unknown.
@@ -49,14 +52,35 @@ impl Inner {
             ServerState::Leader => Role::Leader,
             ServerState::Follower => Role::Follower,
             ServerState::Candidate => Role::Candidate,
+            _ if self.members().standbys.contains(&self.settings.id) => Role::Standby,
             ServerState::Learner | ServerState::Shutdown => Role::Learner,
         }
+    }
+
+    /// On the leader, returns the lag of each standby: the age, in ms, of the oldest write that it has not stored. A
+    /// standby is omitted if it could not take over, or if this process has never heard from it.
+    pub(super) fn standby_lags_ms(&self) -> BTreeMap<u64, u64> {
+        let replication = self.raft.metrics().borrow_watched().replication.clone();
+        let lag_ms = |id: u64| {
+            let acknowledged = replication.as_ref()?.get(&id)?.map(|last| last.index);
+            let status = self.peers.last_status_of(id)?;
+            if status.join.state != JoinState::Member {
+                return None;
+            }
+            let now_ms = self.steady_time().ms;
+            // A new leader has no acknowledgements yet.
+            let stored = acknowledged.max(status.applied)?;
+            let lag_ms = self.history.age_of_next_batch_ms(stored, now_ms);
+            Some((id, lag_ms.unwrap_or(now_ms.saturating_sub(status.applied_ms))))
+        };
+        self.members().standbys.into_iter().filter_map(lag_ms).collect()
     }
 
     pub(super) fn status(&self) -> Status {
         // Reads the values one by one: two borrows of one watch channel at the same time would deadlock if a writer
         // waits between them.
-        let applied = self.progress.borrow().applied;
+        let Progress { applied, steady_ms: applied_ms, .. } = *self.progress.borrow();
+        let Members { nodes: members, standbys, .. } = self.members();
         let ready = self.ready().is_ok();
         let join = self.gate.state().report();
         let steady = self.steady_time();
@@ -76,9 +100,12 @@ impl Inner {
             disk_hangs: self.synced.is_fsync_hanging(),
             is_stalled: self.supervisor_verdict().is_stalled,
             reaches: self.peers.participating_ids(),
-            members: self.members().nodes,
+            members,
             reported_addresses: self.addresses.all_self_reported(),
             version_max: self.settings.version_max,
+            standbys,
+            standby_lags_ms: self.standby_lags_ms(),
+            applied_ms,
             join,
             watermark: self.watermark(),
             memory: PeerRecord::default(),
@@ -106,16 +133,17 @@ impl Inner {
         let others = self.peers.statuses().await;
         let of = |id: u64| others.iter().chain([&own]).find(|status| status.id == id).cloned();
         let members = self.members();
-        let nodes = members.nodes.iter().map(|(id, node)| {
-            let status = of(*id);
-            let known = match *id == own.id {
+        let lags_ms =
+            own.leader.and_then(of).map(|leader| leader.standby_lags_ms).unwrap_or_default();
+        let nodes = members.describe().map(|member| {
+            let status = of(member.id);
+            let known = match member.id == own.id {
                 true => Some(own.watermark),
-                false => self.peers.watermark_of(*id),
+                false => self.peers.watermark_of(member.id),
             };
-            let http = node.http.clone();
-            let peer = node.peer.clone();
             tallykeep_api_types::Node {
-                member: Member { id: *id, voter: members.is_voter(*id), http, peer },
+                lag_ms: lags_ms.get(&member.id).copied(),
+                member,
                 role: status.as_ref().map_or(Role::Unreachable, |status| status.role),
                 last_log: status.as_ref().and_then(|status| status.last_log),
                 applied: status.as_ref().and_then(|status| status.applied),

@@ -4,13 +4,13 @@
 //! feature, so none of its types can be encoded by mistake. The conversions name every field and variant, so that an
 //! addition to openraft fails to compile until someone decides how to encode it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use openraft::{EntryPayload, raft};
 use serde::{Deserialize, Serialize};
 
-use crate::types::{self, EncodedBatch, NodeAddress, TypeConfig};
+use crate::types::{self, EncodedBatch, MemberRecord, NodeAddress, TypeConfig};
 
 /// The id of a log entry.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -63,25 +63,32 @@ pub struct Membership {
     pub voters: Vec<BTreeMap<u64, NodeAddress>>,
     /// The nodes that do not vote.
     pub learners: BTreeMap<u64, NodeAddress>,
+    /// The ids of the `learners` that are standbys.
+    pub standbys: BTreeSet<u64>,
 }
 
 impl From<&types::Membership> for Membership {
     fn from(membership: &types::Membership) -> Self {
-        let with_address = |id| Some((id, membership.get_node(&id)?.clone()));
+        let with_address = |id| Some((id, membership.get_node(&id)?.address.clone()));
+        let standbys = membership.nodes().filter(|(_, node)| node.is_standby);
         let sets = membership.get_joint_config().iter();
         Self {
             voters: sets
                 .map(|set| set.iter().copied().filter_map(with_address).collect())
                 .collect(),
             learners: membership.non_write_voter_ids().filter_map(with_address).collect(),
+            standbys: standbys.map(|(id, _)| *id).collect(),
         }
     }
 }
 
 impl From<Membership> for types::Membership {
-    fn from(Membership { voters, learners }: Membership) -> Self {
+    fn from(Membership { voters, learners, standbys }: Membership) -> Self {
         let sets = voters.iter().map(|set| set.keys().copied().collect()).collect();
-        let nodes: BTreeMap<_, _> = voters.into_iter().flatten().chain(learners).collect();
+        let record =
+            |(id, address)| (id, MemberRecord { address, is_standby: standbys.contains(&id) });
+        let nodes: BTreeMap<_, _> =
+            voters.into_iter().flatten().chain(learners).map(record).collect();
         Self::new(sets, nodes).expect("every voter has an address")
     }
 }
@@ -322,8 +329,6 @@ impl From<TransferRequest> for raft::TransferLeaderRequest<TypeConfig> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     fn id(term: u64, index: u64) -> types::LogId {
@@ -331,9 +336,11 @@ mod tests {
     }
 
     #[test]
-    fn an_append_request_with_a_joint_membership_round_trips_through_the_wire_format() {
+    fn an_append_request_with_a_joint_membership_and_a_standby_round_trips_through_the_wire_format()
+    {
         let address = |id| NodeAddress { http: format!("a:{id}"), peer: format!("b:{id}") };
-        let nodes: BTreeMap<_, _> = (1..=5).map(|id| (id, address(id))).collect();
+        let record = |id| MemberRecord { address: address(id), is_standby: id == 6 };
+        let nodes: BTreeMap<_, _> = (1..=6).map(|id| (id, record(id))).collect();
         let voters = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 4])];
         let payloads = [
             EntryPayload::Blank,

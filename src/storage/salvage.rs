@@ -145,7 +145,11 @@ impl SalvageReader {
 }
 
 impl SalvagedState {
-    fn open(dir: &Path) -> io::Result<Self> {
+    /// Opens the database files in `dir`, such as those of a backup, without modifying them.
+    ///
+    /// # Errors
+    /// If the database cannot be opened.
+    pub fn open(dir: &Path) -> io::Result<Self> {
         let state = StateDb::from_read_only(rocks::open_read_only(&salvage_options(), dir)?)?;
         let next = state.position(ReadOptions::default())?.index.map_or(0, |index| index + 1);
         Ok(Self { next, state })

@@ -22,6 +22,16 @@ pub fn disk_space(dir: &Path) -> io::Result<DiskSpace> {
     Ok(DiskSpace { free: bytes(found.f_bavail), size: bytes(found.f_blocks) })
 }
 
+/// Returns true if `dir`, or else its nearest existing ancestor, is on a file system that another machine stores.
+pub fn is_on_network_file_system(dir: &Path) -> bool {
+    /// The values of `f_type` in statfs(2) for NFS, CIFS, SMB2, CephFS, Lustre, 9P and FUSE, through which buckets are
+    /// mounted.
+    const NETWORK_TYPES: [u32; 7] =
+        [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0bd0_0bd0, 0x0102_1997, 0x6573_5546];
+    let found = dir.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok());
+    found.is_some_and(|found| NETWORK_TYPES.contains(&(found.f_type as u32)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

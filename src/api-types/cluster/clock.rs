@@ -21,8 +21,8 @@ pub struct Clock {
     pub wall_time: u64,
     /// The wall clock on which a majority of the nodes agrees, in ms since the Unix epoch; null if there is none.
     pub majority_time: Option<u64>,
-    /// How far the cluster's clock has jumped forward without an operator's confirmation, in ms. The deletion of
-    /// expired data is delayed by this amount.
+    /// How far the cluster's clock has jumped forward without an operator's confirmation, in ms. Usage statements
+    /// and the deletion of expired data are delayed by this amount.
     pub unconfirmed_ms: u64,
 }
 
@@ -50,11 +50,11 @@ impl Clock {
         }
     }
 
-    /// Returns a warning if the deletion of expired data is paused until an operator confirms a clock jump.
+    /// Returns a warning if usage statements and the deletion of expired data wait until an operator confirms a clock jump.
     pub fn deletion_warning(&self) -> Option<&'static str> {
         (self.unconfirmed_ms > 0).then_some(
-            "deletion is paused because the cluster's clock jumped forward: run `tallykeep clock confirm` if \
-             the time is right",
+            "usage statements and deletion are delayed because the cluster's clock jumped forward: run \
+             `tallykeep clock confirm` if the time is right",
         )
     }
 }

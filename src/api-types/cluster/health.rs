@@ -57,6 +57,7 @@ finding_kinds! {
     NotReady = "not_ready", Critical, "read the node's log";
     PeerUnreachable = "peer_unreachable", Critical, "check the firewall, the address and the certificates";
     NonVoter = "non_voter", Warning, "finish adding it, or remove it";
+    StandbyBehind = "standby_behind", Warning, "check the standby and the link to its site";
     OutdatedNode = "outdated_node", Warning, "find the machine with the outdated node, and keep that node stopped";
     FollowerBehind = "follower_behind", Warning, "wait if it has just started, or check its disk and network";
     ApplyBehind = "apply_behind", Warning, "check its CPU and disk";
@@ -87,6 +88,7 @@ finding_kinds! {
     SettingsDiffer = "settings_differ", Warning, "compare the file with `tallykeep settings`";
     QuotaNear = "quota_near", Warning, "find the client that causes the growth, or raise the quota";
     QuotaReached = "quota_reached", Critical, "raise the quota";
+    CeilingNear = "ceiling_near", Warning, "remove what is no longer needed";
     CertificateExpires = "certificate_expires", Warning, "replace it";
     CertificateExpiresSoon = "certificate_expires_soon", Critical, "replace it";
     TokenExpires = "token_expires", Warning, "give its application a new token, then revoke this one";

@@ -64,6 +64,9 @@ pub struct JoinRequest {
     pub http: String,
     /// The machine's address for other nodes: `host:port`.
     pub peer: String,
+    /// Whether the machine joins as a standby, which never votes.
+    #[serde(default)]
+    pub standby: bool,
 }
 
 /// The node id and the cluster that are assigned to a joining machine.

@@ -10,9 +10,9 @@ use crate::Finding;
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"id": 1, "leader": 1, "term": 3, "version": 1, "removed": false,
     "membership": {"term": 1, "index": 1, "committed": true},
-    "nodes": [{"id": 1, "voter": true, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101", "role": "leader",
+    "nodes": [{"id": 1, "voter": true, "standby": false, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101", "role": "leader",
         "lastLog": 42, "applied": 42, "ready": true, "disk": "ample", "diskHangs": false, "reaches": [],
-        "versionMax": 1, "starts": 3, "committed": 42}],
+        "versionMax": 1, "starts": 3, "committed": 42, "lagMs": null}],
     "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "release": "0.1.0", "certificates": [],
     "findings": []}))]
 pub struct Cluster {
@@ -37,6 +37,9 @@ pub struct Cluster {
 pub struct Backups {
     /// The directory or bucket that stores the backups.
     pub url: String,
+    /// Whether `url` is a bucket or a network file system, so that the backups survive the loss of the node's machine.
+    #[serde(default)]
+    pub remote: bool,
     /// The creation time of the newest verified backup that any node of this cluster has stored at `url`, in ms since
     /// the Unix epoch on the cluster's clock. Null if the node has found no backup: the first one can take some
     /// minutes.
@@ -95,6 +98,9 @@ pub struct Member {
     pub id: u64,
     /// Whether the node has a vote.
     pub voter: bool,
+    /// Whether the node is a standby, which replicates everything and never votes.
+    #[serde(default)]
+    pub standby: bool,
     /// The address for clients: `host:port`.
     pub http: String,
     /// The address for other nodes: `host:port`.
@@ -128,6 +134,9 @@ pub struct Node {
     pub starts: Option<u64>,
     /// The index up to which the node has stored all committed log entries on disk, as known to the responding node.
     pub committed: Option<u64>,
+    /// For a standby, the age of the oldest write that it lacks, in ms, as measured by the leader. It is 0 if the standby
+    /// lacks nothing. Null if the lag is unknown, or if the standby has no complete copy of the data yet.
+    pub lag_ms: Option<u64>,
 }
 
 tallykeep_primitives::named_enum! {
@@ -141,8 +150,10 @@ tallykeep_primitives::named_enum! {
         Follower = "follower",
         /// The node stands for election.
         Candidate = "candidate",
-        /// The node replicates the log, but has no vote.
+        /// The node replicates the log, but has no vote yet.
         Learner = "learner",
+        /// The node replicates the log, and never votes.
+        Standby = "standby",
         /// The node has no vote: it has no data yet, or has lost its data and is catching up.
         Joining = "joining",
         /// The node has not responded.
@@ -218,6 +229,9 @@ pub enum Change {
         http: String,
         /// The address for other nodes: `host:port`.
         peer: String,
+        /// Whether the node is a standby, which is never promoted.
+        #[serde(default)]
+        standby: bool,
     },
     /// Gives a vote to a node that has caught up.
     Promote {
@@ -248,7 +262,7 @@ pub enum Change {
 /// The members after a change, ordered by id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"members": [
-    {"id": 1, "voter": true, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101"}]}))]
+    {"id": 1, "voter": true, "standby": false, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101"}]}))]
 pub struct MembersResponse {
     /// All members.
     pub members: Vec<Member>,

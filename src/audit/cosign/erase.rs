@@ -53,6 +53,20 @@ pub(super) async fn run(node: Node) {
     }
 }
 
+/// Records which erasure each standby has completed, so that an absent standby is reported only if a redaction waits
+/// for it. Never returns.
+pub(super) async fn track_standbys(cosign: Cosign) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        // The status report shows an error of the state.
+        for id in cosign.standbys_pending_erasure().unwrap_or_default() {
+            if let Ok(erasure) = cosign.node().call(id, ERASED, &()).await {
+                cosign.inner.standby_erasures.lock().insert(id, erasure);
+            }
+        }
+    }
+}
+
 async fn erase_redacted(node: &Node) -> Result<(), EraseError> {
     let state = node.state().generation();
     let erased = load_progress(node)?;
@@ -102,6 +116,21 @@ impl Cosign {
     /// If the state cannot be read.
     pub fn is_erasure_pending(&self) -> io::Result<bool> {
         Ok(load_progress(self.node())?.erasure < redaction::newest_erasure(self.node().state())?)
+    }
+
+    /// Returns the standbys, other than this node, that have not confirmed the newest erasure to this process.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn standbys_pending_erasure(&self) -> io::Result<BTreeSet<u64>> {
+        let newest = redaction::newest_erasure(self.node().state())?;
+        let mut standbys = self.node().standbys();
+        let mut confirmed = self.inner.standby_erasures.lock();
+        confirmed.retain(|id, _| standbys.contains(id));
+        standbys.retain(|id| {
+            *id != self.node().id() && confirmed.get(id).copied().unwrap_or(0) < newest
+        });
+        Ok(standbys)
     }
 
     /// Returns the nodes that have not completed the erasure with this number, or that do not reply.

@@ -115,6 +115,8 @@ struct Inner {
     /// The number of audit log alterations that had been detected when the last complete scrub started. These are
     /// considered resolved, because the scrub counted again any that still exist.
     resolved_differences: AtomicU64,
+    /// The newest erasure that each standby has confirmed.
+    standby_erasures: parking_lot::Mutex<std::collections::BTreeMap<u64, u64>>,
 }
 
 impl Cosign {
@@ -145,9 +147,11 @@ impl Cosign {
             witnesses,
             recovery_key,
             resolved_differences: AtomicU64::new(0),
+            standby_erasures: parking_lot::Mutex::default(),
         };
         let cosign = Self { inner: Arc::new(inner) };
         tasks.spawn("verification of the audit log", scrub::run(cosign.clone()));
+        tasks.spawn("erasures of standbys", erase::track_standbys(cosign.clone()));
         tasks.spawn("endorsement of signing keys", endorse::run(cosign.clone()));
         tasks.spawn("heads of the audit logs", heads::run(cosign.clone(), interval_ms));
         if !cosign.inner.witnesses.is_empty() {

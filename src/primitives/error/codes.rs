@@ -98,6 +98,7 @@ codes! {
     PlanInUse = 409, "plan_in_use", "the terms of an identifier name the plan, as its current or its pending plan";
     PlansFull = 409, "plans_full", "the policy has the maximum number of plans";
     PoliciesFull = 409, "policies_full", "the maximum number of policies has been reached";
+    StandbyMismatch = 409, "standby_mismatch", "the change would give a standby's place to a voter, or a voter's place to a standby";
     ReservationExpired = 409, "reservation_expired", "the reservation has expired, so it cannot be extended or replayed",
         "the reservation has expired, and no longer holds its cost. Work that has begun can still be committed. For new \
          work, reserve again with a new idempotency key";

@@ -176,6 +176,7 @@ impl StateMachine {
                 let (outcomes, mut effects) = self.machine.apply(&*self.store, &batch)?;
                 let events = std::mem::take(&mut effects.events);
                 self.commit(log_id, Some(effects), None)?;
+                self.history.record_batch_time(log_id.index, self.machine.steady_ms());
                 self.listener.notify(batch.at_ms, &events);
                 timer.observe_duration();
                 outcomes

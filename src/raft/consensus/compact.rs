@@ -3,9 +3,11 @@
 //!
 //! Compaction is postponed while a follower is catching up. The log grows while a snapshot is sent. If the next
 //! snapshot purged those entries before the follower received them, the follower would need that snapshot too, and so
-//! on indefinitely.
+//! on indefinitely. A follower is not awaited once the log has reached [`LOG_KEPT_BYTES_MAX`] or the disk is low, so
+//! that a slow link cannot fill the leader's disk.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -36,10 +38,7 @@ impl Inner {
             let snapshot = self.raft.metrics().borrow_watched().snapshot;
             let grown = self.log.bytes_since(snapshot.map_or(0, |id| id.index + 1));
             if let Some(snapshot) = snapshot
-                && self.log.bytes_since(0).saturating_sub(grown) > KEEP_BYTES
-                && !self.is_snapshot_ahead_of_follower()
-                && self.have_peers_reached(snapshot.index)
-                && self.raft.trigger().purge_log(snapshot.index).await.is_err()
+                && self.purge_before(snapshot.index).await.is_err()
             {
                 return;
             }
@@ -53,7 +52,7 @@ impl Inner {
             if !is_due || self.disk_status() == Disk::Full {
                 continue;
             }
-            let behind = if is_useless { None } else { self.lagging_follower() };
+            let behind = if is_useless { None } else { self.lagging_follower(|_| true) };
             let has_space = grown < LOG_KEPT_BYTES_MAX && self.disk_status().has_enough_space();
             if has_space && let Some(node) = behind {
                 if !is_kept {
@@ -77,6 +76,40 @@ impl Inner {
         }
     }
 
+    /// Purges the entries up to `snapshot_index` that openraft keeps for followers, if they take too much space.
+    async fn purge_before(&self, snapshot_index: u64) -> io::Result<()> {
+        let log_bytes = self.log.bytes_since(0);
+        let kept_bytes = log_bytes.saturating_sub(self.log.bytes_since(snapshot_index + 1));
+        if kept_bytes > KEEP_BYTES
+            && !self.is_snapshot_ahead_of_follower()
+            && self.have_peers_reached(snapshot_index)
+        {
+            self.discard_log(snapshot_index).await?;
+        } else if (log_bytes > LOG_KEPT_BYTES_MAX || !self.disk_status().has_enough_space())
+            && snapshot_index > KEEP_ENTRIES
+        {
+            self.discard_log(snapshot_index - KEEP_ENTRIES).await?;
+        }
+        self.abandon_transfers(self.log.last_purged_index().unwrap_or(0));
+        Ok(())
+    }
+
+    /// Purges the log up to `index`, which a snapshot must include, even if a follower is receiving these entries.
+    pub(crate) async fn discard_log(&self, index: u64) -> io::Result<()> {
+        self.raft.trigger().purge_log(index).await.map_err(io::Error::other)?;
+        self.abandon_transfers(index);
+        Ok(())
+    }
+
+    /// Ends the transfers of entries up to `index`, and of snapshots that do not include all of these entries.
+    fn abandon_transfers(&self, index: u64) {
+        self.discarded.send_if_modified(|discarded| {
+            let has_grown = index > *discarded;
+            *discarded = index.max(*discarded);
+            has_grown
+        });
+    }
+
     /// Returns true if the log no longer contains the entries that directly follow the stored snapshot. This can happen
     /// if two snapshots are built or received at the same time, and the older snapshot is stored last.
     fn is_snapshot_outdated(&self) -> bool {
@@ -88,8 +121,15 @@ impl Inner {
     /// Returns true if all peers that can append entries have the entry `index`. A follower checks this too, because it may
     /// be the next leader.
     fn have_peers_reached(&self, index: u64) -> bool {
-        let peers = self.peers.reachable_statuses();
-        peers.values().all(|peer| peer.disk == Disk::Full || peer.last_log >= Some(index))
+        let behind = self
+            .peers
+            .responsive_ids(|peer| peer.disk != Disk::Full && peer.last_log < Some(index));
+        behind.into_iter().all(|node| !self.keeps_log_for(node))
+    }
+
+    /// Returns false if `node` is a standby and this node's disk is low. No write needs a standby.
+    fn keeps_log_for(&self, node: u64) -> bool {
+        self.disk_status().has_enough_space() || !self.members().standbys.contains(&node)
     }
 
     /// Returns true if this node is the leader, and a follower lacks entries that the newest snapshot includes. On a low
@@ -97,6 +137,7 @@ impl Inner {
     pub(crate) fn is_snapshot_ahead_of_follower(&self) -> bool {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let mut matching = metrics.replication.unwrap_or_default();
+        matching.retain(|node, _| self.keeps_log_for(*node));
         if !self.disk_status().has_enough_space() {
             let reachable = self.peers.reachable_statuses();
             matching.retain(|node, _| reachable.get(node).is_some_and(|it| it.disk != Disk::Full));
@@ -104,14 +145,15 @@ impl Inner {
         matching.values().any(|last| *last < metrics.snapshot)
     }
 
-    /// Returns a reachable follower that still needs entries that the next snapshot would purge. Returns `None` unless
-    /// this node is the leader.
-    pub(crate) fn lagging_follower(&self) -> Option<u64> {
+    /// Returns a reachable follower that `is_awaited` and still needs entries that the next snapshot would purge. Returns
+    /// `None` unless this node is the leader.
+    pub(crate) fn lagging_follower(&self, is_awaited: impl Fn(u64) -> bool) -> Option<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let last = metrics.last_log_index?;
         let mut matching = metrics.replication?;
-        let reachable = self.peers.reachable_statuses();
-        matching.retain(|node, _| reachable.contains_key(node));
+        // One status request that times out on a busy link must not cost the follower its progress.
+        let reachable = self.peers.responsive_ids(|_| true);
+        matching.retain(|node, _| reachable.contains(node) && is_awaited(*node));
         most_lagging_node(last, matching)
     }
 }

@@ -65,7 +65,7 @@ impl Inner {
     /// Returns true if `leader` has replied to this node during its term, and now refuses connections.
     async fn has_leader_exited(&self, leader: u64) -> bool {
         let term = self.raft.server_metrics().borrow_watched().vote.leader_id.term;
-        self.peers.last_term_of(leader) >= Some(term)
+        self.peers.last_status_of(leader).is_some_and(|status| status.term >= term)
             && self.peers.refuses_connections(leader).await
     }
 

@@ -31,17 +31,17 @@ use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::log_throttle::LogThrottle;
 
 use super::apply::Progress;
-use super::snapshot::Handle;
+use super::snapshot::{EndSnapshot, Handle};
 use crate::bounds::COMMIT_UPDATE_DELAY;
-use crate::calls::{APPEND, PRE_VOTE, TRANSFER_LEADER, VOTE};
+use crate::calls::{APPEND, PRE_VOTE, SNAPSHOT_END, TRANSFER_LEADER, VOTE};
 use crate::consensus::snapshot;
 use crate::membership::peers::Peers;
 use crate::supervisor::Verdict;
-use crate::types::{NodeAddress, Snapshot, TypeConfig, Vote};
+use crate::types::{MemberRecord, NodeAddress, Snapshot, TypeConfig, Vote};
 use crate::wire;
 
-/// A connection is closed if a reply is pending and the peer has been silent for this long. Snapshot connections use
-/// [`snapshot::INSTALL_TIMEOUT`] instead.
+/// A connection is closed if a reply is pending and the peer has been silent for this long. Snapshot connections have
+/// longer timeouts.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// openraft's network factory, which creates this node's clients for its peers.
@@ -49,6 +49,7 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Network {
     peers: Arc<Peers>,
     verdict: watch::Receiver<Verdict>,
+    discarded: watch::Receiver<u64>,
     tie_breaker: Arc<PreVoteTieBreaker>,
     progress: watch::Receiver<Progress>,
     corruption: CorruptionMonitor,
@@ -60,6 +61,7 @@ impl Network {
     pub(crate) fn new(
         peers: Arc<Peers>,
         verdict: watch::Receiver<Verdict>,
+        discarded: watch::Receiver<u64>,
         tie_breaker: Arc<PreVoteTieBreaker>,
         progress: watch::Receiver<Progress>,
         corruption: CorruptionMonitor,
@@ -67,7 +69,16 @@ impl Network {
         let throttle = || LogThrottle::new(1, PEER_LINE_INTERVAL).into();
         let snapshot_failures = throttle();
         let late_votes = throttle();
-        Self { peers, verdict, tie_breaker, progress, corruption, snapshot_failures, late_votes }
+        Self {
+            peers,
+            verdict,
+            discarded,
+            tie_breaker,
+            progress,
+            corruption,
+            snapshot_failures,
+            late_votes,
+        }
     }
 
     /// Checks that the entries that peer `id` has applied do not diverge from this node's. Raft requests are sent only
@@ -76,14 +87,23 @@ impl Network {
         timeout(REPLY_TIMEOUT, self.peers.history.check_not_diverged(id, link)).await?
     }
 
+    /// Waits until the log no longer contains, or must give up, the entry after `index`. A follower that has only the
+    /// entries up to `index` then needs a newer snapshot.
+    async fn wait_until_discarded(&self, index: u64) -> io::Error {
+        // If the channel is closed, the node is stopping.
+        let _ = self.discarded.clone().wait_for(|discarded| *discarded > index).await;
+        io::Error::other("the follower is too far behind, and needs a newer snapshot")
+    }
+
     fn create_client(
         &self,
         target: u64,
-        node: &NodeAddress,
+        node: &MemberRecord,
         reply_timeout: Duration,
     ) -> PeerClient {
-        let link = self.peers.new_link(target, node, reply_timeout);
-        PeerClient { link, id: target, is_for_heartbeats: false, network: self.clone() }
+        let address = node.address.clone();
+        let link = self.peers.new_link(target, &address, reply_timeout);
+        PeerClient { link, id: target, address, is_for_heartbeats: false, network: self.clone() }
     }
 }
 
@@ -117,16 +137,16 @@ impl PreVoteTieBreaker {
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &NodeAddress) -> PeerClient {
+    async fn new_client(&mut self, target: u64, node: &MemberRecord) -> PeerClient {
         self.create_client(target, node, REPLY_TIMEOUT)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &NodeAddress) -> PeerClient {
+    async fn new_heartbeat_client(&mut self, target: u64, node: &MemberRecord) -> PeerClient {
         PeerClient { is_for_heartbeats: true, ..self.create_client(target, node, REPLY_TIMEOUT) }
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &NodeAddress) -> PeerClient {
-        self.create_client(target, node, snapshot::INSTALL_TIMEOUT)
+    async fn new_snapshot_client(&mut self, target: u64, node: &MemberRecord) -> PeerClient {
+        self.create_client(target, node, snapshot::CHUNK_TIMEOUT)
     }
 }
 
@@ -135,6 +155,7 @@ pub struct PeerClient {
     /// A dedicated link, which connects on first use.
     link: Link,
     id: u64,
+    address: NodeAddress,
     is_for_heartbeats: bool,
     network: Network,
 }
@@ -206,26 +227,36 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let link = if self.is_for_heartbeats { self.shared_link() } else { self.link.clone() };
+        let is_for_heartbeats = self.is_for_heartbeats;
+        let shared_link = self.shared_link();
+        let link = if is_for_heartbeats { shared_link.clone() } else { self.link.clone() };
         let id = self.id;
         let network = &self.network;
         let replies = coalesce_commit_updates(input)
-            // Compared per request, because the link may reconnect to another process during a stream.
-            .then({
-                let link = link.clone();
-                move |request| {
-                    let link = link.clone();
-                    async move { (request, network.check_same_history(id, &link).await) }
-                }
+            // Compared per request, because the link may reconnect to another process during a stream. On the
+            // dedicated link, the comparison would wait behind the entries in flight.
+            .then(move |request| {
+                let link = shared_link.clone();
+                async move { (request, network.check_same_history(id, &link).await) }
             })
             .map(move |(request, compared)| {
                 let request = wire::AppendRequest::from(request);
                 let is_silent = network.verdict.borrow().silent_term == Some(request.vote.term);
                 // Called outside of the future, so that requests are sent in order.
                 let call = (compared.is_ok() && !is_silent).then(|| link.call(APPEND, &request));
+                let previous = request.previous.map_or(0, |id| id.index);
                 async move {
                     let call = call.ok_or(io::ErrorKind::NotConnected)?;
-                    io::Result::Ok(timeout(REPLY_TIMEOUT, call).await??)
+                    if is_for_heartbeats {
+                        // The replies to other requests keep the shared link from timing out.
+                        return Ok(timeout(REPLY_TIMEOUT, call).await??);
+                    }
+                    // openraft purges no entry that a stream still needs, however slow that stream is.
+                    tokio::select! {
+                        biased;
+                        reply = call => Ok(reply?),
+                        error = network.wait_until_discarded(previous) => Err(error),
+                    }
                 }
             })
             .buffered(APPENDS_IN_FLIGHT_MAX)
@@ -297,11 +328,23 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             let handle = &snapshot.snapshot;
             snapshot::send(&self.link, vote, handle, &mut progress, corruption).await
         };
+        let included = snapshot.meta.last_log_id.map_or(0, |id| id.index);
+        let send_and_install = async {
+            tokio::select! {
+                biased;
+                sent = send => sent?,
+                error = self.network.wait_until_discarded(included) => return Err(error),
+            }
+            // The peer is silent while it installs the snapshot, so this request needs a link with a longer timeout.
+            let link =
+                self.network.peers.new_link(self.id, &self.address, snapshot::INSTALL_TIMEOUT);
+            Ok(link.call(SNAPSHOT_END, &EndSnapshot { vote: vote.into() }).await?)
+        };
         let reply = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
             finding = corruption.wait_for_fault() => Err(io::Error::other(finding.describe())),
-            sent = send => sent,
+            installed = send_and_install => installed,
         };
         reply.map(|vote| SnapshotResponse::new(vote.into())).map_err(|error| {
             if let Some(left_out) = self.network.snapshot_failures.try_acquire() {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use openraft::storage::RaftSnapshotBuilder;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use tallykeep_peer::Link;
 use tallykeep_runtime::background::blocking;
@@ -21,17 +21,17 @@ use tallykeep_storage::{Manifest, SnapshotDir, Snapshots, StateStorage, Verifyin
 
 use super::apply::Progress;
 use crate::bounds::SNAPSHOT_CHUNK_BYTES;
-use crate::calls::{SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END};
+use crate::calls::{SNAPSHOT_BEGIN, SNAPSHOT_CHUNK};
 use crate::records::{LOG_ID, MEMBERSHIP, SNAPSHOT};
 use crate::types::{Snapshot, TypeConfig};
 use crate::wire::{SnapshotMeta, Vote};
 
-/// Timeout for the reply to a [`BeginSnapshot`] or a [`Chunk`].
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// A transfer fails if the receiver has neither read any bytes nor replied for this long.
+pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after each chunk while the sender is under load, as a multiple of the time that the chunk took.
 const CHUNK_PAUSE_FACTOR: u32 = 3;
-/// The longest such pause. A chunk that takes seconds has waited for the network, and used no CPU or disk meanwhile.
-const CHUNK_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The longest such pause. A slower chunk has mostly waited for the network, and used no CPU or disk meanwhile.
+const CHUNK_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Timeout for a peer to verify and install a snapshot.
 pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -118,19 +118,18 @@ pub struct EndSnapshot {
     pub vote: Vote,
 }
 
-/// Sends a snapshot over `link`, and returns the receiver's vote. The transfer is throttled while this node
-/// applies entries, because requests need the same CPUs and disks. The log keeps the entries that follow the snapshot:
-/// see `compact.rs`.
+/// Sends the files of a snapshot over `link`. The transfer is throttled while this node applies entries, because
+/// requests need the same CPUs and disks. The log keeps the entries that follow the snapshot: see `compact.rs`.
 pub(crate) async fn send(
     link: &Link,
     vote: Vote,
     snapshot: &Handle,
     progress: &mut watch::Receiver<Progress>,
     corruption: &CorruptionMonitor,
-) -> io::Result<Vote> {
+) -> io::Result<()> {
     let manifest = snapshot.manifest().clone();
     let begin = BeginSnapshot { vote, manifest: manifest.clone() };
-    timeout(CHUNK_TIMEOUT, link.call(SNAPSHOT_BEGIN, &begin)).await??;
+    link.call(SNAPSHOT_BEGIN, &begin).await?;
     for file in &manifest.files {
         let handle = snapshot.clone();
         let entry = file.clone();
@@ -145,7 +144,7 @@ pub(crate) async fn send(
                 blocking(move || Ok((from.read_chunk(SNAPSHOT_CHUNK_BYTES)?, from))).await?;
             let sent = bytes.len() as u64;
             let chunk = Chunk { file: file.name.clone(), offset, bytes };
-            timeout(CHUNK_TIMEOUT, link.call(SNAPSHOT_CHUNK, &chunk)).await??;
+            link.call(SNAPSHOT_CHUNK, &chunk).await?;
             offset += sent;
             if progress.has_changed().is_ok_and(|has_changed| has_changed) {
                 progress.mark_unchanged();
@@ -153,5 +152,5 @@ pub(crate) async fn send(
             }
         }
     }
-    Ok(timeout(INSTALL_TIMEOUT, link.call(SNAPSHOT_END, &EndSnapshot { vote })).await??)
+    Ok(())
 }

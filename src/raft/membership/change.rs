@@ -5,6 +5,8 @@
 //! Replacing a voter uses joint consensus (section 4.3): openraft first writes a membership with both sets of voters,
 //! and then one with the new set alone. If the leader fails between the two, its successor writes the second.
 //!
+//! A standby is added like any other node, but is never promoted.
+//!
 //! A step that would leave no reachable majority is rejected, unless it is forced.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +18,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use tallykeep_api_types::{Change, Member, MembersResponse, Membership, Role};
+use tallykeep_api_types::{Change, MembersResponse, Membership, Role};
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::deadline;
 
@@ -25,7 +27,7 @@ use super::members::Members;
 use crate::bounds::{NODES_MAX, REMOVED_NODES_MAX};
 use crate::calls::CHANGE;
 use crate::node::{Inner, Leadership, Node};
-use crate::types::NodeAddress;
+use crate::types::{MemberRecord, NodeAddress};
 
 /// A learner can be promoted once it is at most this many entries behind.
 const BEHIND_MAX: u64 = 256;
@@ -52,7 +54,7 @@ type StepResult<T = ()> = std::result::Result<T, ChangeError>;
 /// # Errors
 /// One sentence about the invalid field.
 pub fn validate(change: &Change) -> std::result::Result<(), String> {
-    if let Change::Add { id, http, peer } = change {
+    if let Change::Add { id, http, peer, .. } = change {
         if *id == 0 {
             return Err("id must be at least 1".to_owned());
         }
@@ -129,9 +131,10 @@ impl Inner {
         let Ok(_changing) = self.changing.try_lock() else {
             return Err(retry_error("another membership change is in progress"));
         };
+        let is_removal = matches!(change, Change::Remove { .. });
         match change {
-            Change::Add { id, http, peer } => {
-                self.add_learner(id, NodeAddress { http, peer }).await
+            Change::Add { id, http, peer, standby } => {
+                self.add_learner(id, NodeAddress { http, peer }, standby).await
             }
             Change::Promote { id, instead_of, force } => self.promote(id, instead_of, force).await,
             Change::Remove { id, force } => self.remove_member(id, force).await,
@@ -147,21 +150,15 @@ impl Inner {
         // The supervisor would do this only after the response.
         self.reject_removed_nodes();
         let members = self.members();
-        if members.nodes.len() == 1 {
+        if is_removal && members.ids_except_standbys().count() == 1 {
             self.gate.step(Event::LeftAlone).await.map_err(|_| ChangeError::Unknown)?;
         }
-        let member = |(id, at): (&u64, &NodeAddress)| Member {
-            id: *id,
-            voter: members.is_voter(*id),
-            http: at.http.clone(),
-            peer: at.peer.clone(),
-        };
-        Ok(MembersResponse { members: members.nodes.iter().map(member).collect() })
+        Ok(MembersResponse { members: members.describe().collect() })
     }
 
-    async fn add_learner(&self, id: u64, node: NodeAddress) -> StepResult {
+    async fn add_learner(&self, id: u64, node: NodeAddress, is_standby: bool) -> StepResult {
         let members = self.members();
-        if members.nodes.get(&id) == Some(&node) {
+        if members.nodes.get(&id) == Some(&node) && members.standbys.contains(&id) == is_standby {
             // An earlier attempt made this step, but its reply was lost.
             return Ok(());
         }
@@ -169,7 +166,8 @@ impl Inner {
         let shares_address = |at: &NodeAddress| at.http == node.http || at.peer == node.peer;
         let taken = members.nodes.iter().find(|(other, at)| **other == id || shares_address(at));
         if let Some((other, at)) = taken {
-            let message = format!("node {other} at {} is already a member", at.peer);
+            let role = if members.standbys.contains(other) { "standby" } else { "member" };
+            let message = format!("node {other} at {} is already a {role}", at.peer);
             return Err(conflict_error(Code::AlreadyMember, message));
         }
         if members.nodes.len() >= NODES_MAX {
@@ -198,8 +196,9 @@ impl Inner {
             );
             return Err(conflict_error(Code::NodeTooOld, message));
         }
-        tracing::info!(id, http = node.http, peer = node.peer, "adding a node");
-        self.commit_change(ChangeMembers::AddNodes(BTreeMap::from([(id, node)]))).await
+        tracing::info!(id, http = node.http, peer = node.peer, is_standby, "adding a node");
+        let record = MemberRecord { address: node, is_standby };
+        self.commit_change(ChangeMembers::AddNodes(BTreeMap::from([(id, record)]))).await
     }
 
     async fn promote(&self, id: u64, instead_of: Option<u64>, force: bool) -> StepResult {
@@ -208,6 +207,14 @@ impl Inner {
             return Ok(());
         }
         self.require_member(id)?;
+        if let Some(standby) =
+            [id].into_iter().chain(instead_of).find(|it| members.standbys.contains(it))
+        {
+            let message = format!(
+                "node {standby} is a standby, which never votes: remove it, and add a node with a new id"
+            );
+            return Err(conflict_error(Code::StandbyMismatch, message));
+        }
         let behind = self.learner_lag(id).await;
         if behind.is_none_or(|behind| behind > BEHIND_MAX) {
             let message = match behind {
@@ -357,7 +364,7 @@ impl Inner {
         self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
 
-    async fn commit_change(&self, change: ChangeMembers<u64, NodeAddress>) -> StepResult {
+    async fn commit_change(&self, change: ChangeMembers<u64, MemberRecord>) -> StepResult {
         // `false`: a removed voter does not stay as a learner.
         match timeout(STEP_TIMEOUT, self.raft.change_membership(change, false)).await {
             Ok(Ok(written)) => {
@@ -391,7 +398,9 @@ impl Inner {
     /// Writes the new address of member `id` to the log.
     pub(crate) async fn set_address(&self, id: u64, node: NodeAddress) -> StepResult {
         tracing::info!(id, http = node.http, peer = node.peer, "a node has a new address");
-        self.commit_change(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await
+        let record =
+            MemberRecord { address: node, is_standby: self.members().standbys.contains(&id) };
+        self.commit_change(ChangeMembers::SetNodes(BTreeMap::from([(id, record)]))).await
     }
 
     /// Executes the supervisor's membership change `step`, unless another change is in progress.

@@ -34,12 +34,39 @@ pub(crate) struct Members {
     pub(crate) nodes: BTreeMap<u64, NodeAddress>,
     /// The set of voters. During a change, the old and the new set.
     pub(crate) voters: Vec<BTreeSet<u64>>,
+    /// The nodes that replicate the log, and never become voters.
+    pub(crate) standbys: BTreeSet<u64>,
 }
 
 impl Members {
     /// Creates a membership in which all `nodes` are voters.
     pub(crate) fn all_voters(nodes: &BTreeMap<u64, NodeAddress>) -> Self {
-        Self { nodes: nodes.clone(), voters: vec![nodes.keys().copied().collect()] }
+        Self::with_standbys(nodes, &BTreeSet::new())
+    }
+
+    /// Creates a membership in which all `nodes` except the `standbys` are voters.
+    pub(crate) fn with_standbys(
+        nodes: &BTreeMap<u64, NodeAddress>,
+        standbys: &BTreeSet<u64>,
+    ) -> Self {
+        let (standbys, voters) = nodes.keys().partition(|id| standbys.contains(id));
+        Self { nodes: nodes.clone(), voters: vec![voters], standbys }
+    }
+
+    /// Returns the ids of the nodes that vote, or will vote once they have caught up.
+    pub(crate) fn ids_except_standbys(&self) -> impl Iterator<Item = u64> {
+        self.nodes.keys().copied().filter(|id| !self.standbys.contains(id))
+    }
+
+    /// Returns the description of each node for the API, ordered by id.
+    pub(crate) fn describe(&self) -> impl Iterator<Item = api::Member> {
+        self.nodes.iter().map(|(id, address)| api::Member {
+            id: *id,
+            voter: self.is_voter(*id),
+            standby: self.standbys.contains(id),
+            http: address.http.clone(),
+            peer: address.peer.clone(),
+        })
     }
 
     pub(crate) fn is_voter(&self, id: u64) -> bool {
@@ -116,9 +143,12 @@ impl Inner {
 
     pub(super) fn members_in_log(&self) -> Option<Members> {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
-        let nodes = BTreeMap::from_iter(membership.nodes().map(|(id, node)| (*id, node.clone())));
+        let nodes =
+            BTreeMap::from_iter(membership.nodes().map(|(id, node)| (*id, node.address.clone())));
+        let standbys = membership.nodes().filter(|(_, node)| node.is_standby);
+        let standbys = standbys.map(|(id, _)| *id).collect();
         let voters = membership.get_joint_config().clone();
-        (!nodes.is_empty()).then_some(Members { nodes, voters })
+        (!nodes.is_empty()).then_some(Members { nodes, voters, standbys })
     }
 }
 

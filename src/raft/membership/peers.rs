@@ -80,6 +80,12 @@ pub struct Status {
     pub reported_addresses: BTreeMap<u64, NodeAddress>,
     /// The newest command version that the node supports.
     pub version_max: u8,
+    /// The ids of the `members` that are standbys.
+    pub standbys: BTreeSet<u64>,
+    /// On the leader, the lag of each standby for which it is known, in ms. Empty on other nodes.
+    pub standby_lags_ms: BTreeMap<u64, u64>,
+    /// The steady time of the last batch that the node has applied, in ms.
+    pub applied_ms: u64,
     /// The node's join state.
     pub join: JoinReport,
     /// The node's start counter, term and commit index, as synced to its disk.
@@ -233,7 +239,22 @@ impl Peers {
     /// Requests the status of every peer, checks whether its applied entries have diverged from this node's, and
     /// records the results.
     pub(crate) async fn refresh_all(&self) -> Vec<Option<Status>> {
-        let replies = join_all(self.links().into_keys().map(|peer| self.refresh(peer))).await;
+        let standbys = self.members.lock().standbys.clone();
+        let (mut replies, of_standbys) =
+            tokio::join!(self.refresh_except_standbys(), self.refresh_each(standbys));
+        replies.extend(of_standbys);
+        replies
+    }
+
+    /// Like [`Self::refresh_all`], but does not wait for standbys, which may be slow or frozen.
+    pub(crate) async fn refresh_except_standbys(&self) -> Vec<Option<Status>> {
+        let ids = self.members.lock().ids_except_standbys().collect();
+        self.refresh_each(ids).await
+    }
+
+    async fn refresh_each(&self, mut ids: BTreeSet<u64>) -> Vec<Option<Status>> {
+        ids.remove(&self.identity.id());
+        let replies = join_all(ids.into_iter().map(|peer| self.refresh(peer))).await;
         let said = replies.iter().flatten().map(|status| (status.id, status.watermark)).collect();
         self.remembered.merge(&said);
         let members = self.members.lock().clone();
@@ -264,11 +285,12 @@ impl Peers {
         }
     }
 
-    /// Returns the estimated round-trip time to the farthest reachable peer.
+    /// Returns the estimated round-trip time to the farthest reachable voter.
     pub(crate) fn round_trip(&self) -> Duration {
         let peers = self.peers.lock();
-        let responsive = peers.values().filter(|peer| !peer.is_lost);
-        responsive.filter_map(|peer| peer.round_trip).max().unwrap_or_default()
+        let members = self.members.lock();
+        let responsive = peers.iter().filter(|(id, peer)| !peer.is_lost && members.is_voter(**id));
+        responsive.filter_map(|(_, peer)| peer.round_trip).max().unwrap_or_default()
     }
 
     /// Records the result of a status request that was sent at the monotonic time `sent`.
@@ -333,9 +355,9 @@ impl Peers {
         grants.max_by_key(|grant| grant.term)
     }
 
-    /// Returns the term in the last status of `peer`, regardless of its age.
-    pub(crate) fn last_term_of(&self, peer: u64) -> Option<u64> {
-        Some(self.peers.lock().get(&peer)?.status.as_ref()?.term)
+    /// Returns the last status of `peer`, regardless of its age.
+    pub(crate) fn last_status_of(&self, peer: u64) -> Option<Status> {
+        self.peers.lock().get(&peer)?.status.clone()
     }
 
     /// Whether the peer's machine refuses connections at all of the peer's addresses, because no process listens there.
@@ -382,7 +404,7 @@ impl Peers {
     }
 
     /// Returns the ids of the responsive peers whose last status satisfies `condition`.
-    fn responsive_ids(&self, condition: impl Fn(&Status) -> bool) -> BTreeSet<u64> {
+    pub(crate) fn responsive_ids(&self, condition: impl Fn(&Status) -> bool) -> BTreeSet<u64> {
         let matches = |peer: &Peer| !peer.is_lost && peer.status.as_ref().is_some_and(&condition);
         self.peers.lock().iter().filter(|(_, peer)| matches(peer)).map(|(id, _)| *id).collect()
     }
@@ -473,6 +495,9 @@ pub(crate) mod tests {
             members: BTreeMap::new(),
             reported_addresses: BTreeMap::new(),
             version_max: tallykeep_machine::VERSION_MIN,
+            standbys: BTreeSet::new(),
+            standby_lags_ms: BTreeMap::new(),
+            applied_ms: 0,
             join: JoinReport::default(),
             watermark: DurableWatermark::default(),
             memory: PeerRecord::default(),

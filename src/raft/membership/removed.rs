@@ -61,7 +61,7 @@ mod tests {
     use super::*;
     use crate::membership::metadata::tests::open;
     use crate::records::LOG_ID;
-    use crate::types::{Entry, LogId, Membership, NodeAddress};
+    use crate::types::{Entry, LogId, MemberRecord, Membership, NodeAddress};
     use crate::{StateMachine, initialize_restored};
 
     /// A log entry to apply, and its expected result. The fields are:
@@ -101,7 +101,7 @@ mod tests {
         for (index, (term, voters, learners, expected)) in (0..).zip(STEPS) {
             let id = LogId::new_term_index(term, index);
             let ids = voters.iter().copied().flatten().chain(learners);
-            let nodes: BTreeMap<_, _> = ids.map(|id| (*id, NodeAddress::default())).collect();
+            let nodes: BTreeMap<_, _> = ids.map(|id| (*id, MemberRecord::default())).collect();
             let sets = voters.iter().map(|set| set.iter().copied().collect()).collect();
             let entry = match voters {
                 [] => Entry::new_blank(id),

@@ -9,29 +9,23 @@
 //! A node in step 3 confirms no leader, and a node in step 4 confirms none until it follows a leader again. So if a
 //! majority has stopped, none of its nodes gives up its copy of the data.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use tallykeep_peer::{Dial, Identity, Link};
-use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
+use tallykeep_peer::Dial;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::corruption::CorruptionMonitor;
-use tallykeep_runtime::task_monitor::TaskMonitor;
 use tallykeep_storage::Quarantine;
 
+use super::probe::PeerProbe;
 use crate::RaftSettings;
-use crate::calls::{Json, READ_INDEX, STATUS, StatusRequest};
-use crate::membership::members::read_members_file;
 use crate::node::{Inner, Node};
-use crate::types::NodeAddress;
 
 /// Interval between status requests to the other nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,7 +47,7 @@ impl Node {
     pub async fn wait_until_safe_to_stop(&self) {
         let inner = &self.inner;
         let mut is_logged = false;
-        while inner.members().nodes.keys().any(|id| *id != self.id()) {
+        while inner.members().ids_except_standbys().any(|id| id != self.id()) {
             let _ = timeout(HANDOVER_TIMEOUT, inner.wait_for_step_down()).await;
             // A diverged node no longer follows any leader (`consensus/follow.rs`).
             let is_diverged = matches!(inner.corruption.fault(), Some(IntegrityFault::Diverged(_)));
@@ -91,7 +85,7 @@ pub async fn quarantine_when_safe(
     waiting: &watch::Sender<String>,
 ) {
     let quarantine = Quarantine::new(&settings.dir);
-    let mut others = PeerProbe::new(settings, dial);
+    let mut others = PeerProbe::new(settings, None, dial);
     let mut retried = Instant::now();
     while let Some(finding) = quarantine.marked_fault() {
         if retried.elapsed() >= RETRY_INTERVAL {
@@ -110,7 +104,7 @@ pub async fn quarantine_when_safe(
             quarantine.check_capacity(reserve_bytes)?;
             quarantine.move_data()
         };
-        let moved = match others.has_confirmed_leader().await {
+        let moved = match others.find_confirmed_leader().await.is_some() {
             true => blocking(move_data).await,
             false => Err(io::Error::other(
                 "the other nodes have no leader without this one, so this may be the only copy",
@@ -135,61 +129,5 @@ pub async fn quarantine_when_safe(
             }
         }
         sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Queries the other nodes on behalf of a node that cannot read its own log.
-struct PeerProbe {
-    identity: Identity,
-    dial: Arc<dyn Dial>,
-    configured: BTreeMap<u64, NodeAddress>,
-    /// The members as reported by the other nodes. The configuration may be outdated.
-    named: BTreeMap<u64, NodeAddress>,
-    links: BTreeMap<(u64, String), Link>,
-}
-
-impl PeerProbe {
-    fn new(settings: &RaftSettings, dial: Arc<dyn Dial>) -> Self {
-        let identity = Identity::new(&settings.cluster, settings.id, None);
-        let configured = settings.members.clone();
-        let named = read_members_file(&settings.dir);
-        Self { identity, dial, configured, named, links: BTreeMap::new() }
-    }
-
-    /// Returns true if another node is the leader, and a majority has confirmed its leadership during this call.
-    async fn has_confirmed_leader(&mut self) -> bool {
-        self.update_links();
-        let own = self.configured.get(&self.identity.id()).cloned().unwrap_or_default();
-        let request = &StatusRequest::new(own);
-        let asked = self.links.values().map(|link| async move {
-            let Json(status) = link.call(STATUS, request).await?;
-            // Only a leader replies to this call, after a round of heartbeats.
-            let is_confirmed = link.call(READ_INDEX, &()).await.is_ok();
-            io::Result::Ok((status, is_confirmed))
-        });
-        let replies = join_all(asked.map(|asked| timeout(REQUEST_TIMEOUT, asked))).await;
-        let replies: Vec<_> = replies.into_iter().flatten().flatten().collect();
-        if let Some((newest, _)) = replies.iter().max_by_key(|(it, _)| (it.term, it.last_log)) {
-            self.named.clone_from(&newest.members);
-        }
-        replies.iter().any(|(_, is_confirmed)| *is_confirmed)
-    }
-
-    /// Keeps a link to each known address of each other node.
-    fn update_links(&mut self) {
-        let mut before = std::mem::take(&mut self.links);
-        let nodes = self.configured.iter().chain(&self.named);
-        for (id, node) in nodes.filter(|(id, _)| **id != self.identity.id()) {
-            let key = (*id, node.peer.clone());
-            let link = before.remove(&key).unwrap_or_else(|| {
-                let dial = self.dial.clone();
-                let identity = self.identity.clone();
-                let address = node.peer.clone();
-                let addresses = Arc::new(move || vec![address.clone()]);
-                let timeout = REQUEST_TIMEOUT;
-                Link::new(dial, identity, *id, addresses, timeout, &TaskMonitor::default())
-            });
-            self.links.entry(key).or_insert(link);
-        }
     }
 }

@@ -84,6 +84,10 @@ struct LocalHistory {
     /// The state machine's hash after each recent entry. The entries are consecutive, and end at index `last`.
     hashes: VecDeque<u64>,
     last: u64,
+    /// The index and the steady time, in ms, of each recent batch. A standby's lag is measured with them.
+    batch_times: VecDeque<(u64, u64)>,
+    /// `batch_times` contains every applied batch after this index.
+    timed_after: u64,
 }
 
 impl LocalHistory {
@@ -115,8 +119,9 @@ impl History {
         let epochs = tallykeep_machine::read_as(&EPOCHS, state, Table::Register, keys::EPOCHS)?
             .unwrap_or_default();
         let hashes = applied.map(|_| truncate_hash(hash)).into_iter().collect();
+        let last = applied.map_or(0, |id| id.index);
         *self.applied.lock() =
-            LocalHistory { epochs, hashes, last: applied.map_or(0, |id| id.index) };
+            LocalHistory { epochs, hashes, last, batch_times: VecDeque::new(), timed_after: last };
         Ok(())
     }
 
@@ -143,6 +148,28 @@ impl History {
         let key = keys::EPOCHS.to_vec();
         let value = EPOCHS.encode(&applied.epochs);
         Some(Write::Put { table: Table::Register, key, value })
+    }
+
+    /// Records the steady time, in ms, of the batch in entry `index`, which was just applied.
+    pub(crate) fn record_batch_time(&self, index: u64, steady_ms: u64) {
+        let mut applied = self.applied.lock();
+        if applied.batch_times.len() == HASHES_MAX
+            && let Some((oldest, _)) = applied.batch_times.pop_front()
+        {
+            applied.timed_after = oldest;
+        }
+        applied.batch_times.push_back((index, steady_ms));
+    }
+
+    /// Returns the age, in ms, of the first applied batch after entry `index`, or 0 if there is no such batch. Returns
+    /// `None` if that batch is not among the recent ones. `now_ms` is the steady time.
+    pub(crate) fn age_of_next_batch_ms(&self, index: u64, now_ms: u64) -> Option<u64> {
+        let applied = self.applied.lock();
+        if index < applied.timed_after {
+            return None;
+        }
+        let next = applied.batch_times.partition_point(|(batch, _)| *batch <= index);
+        Some(applied.batch_times.get(next).map_or(0, |(_, at_ms)| now_ms.saturating_sub(*at_ms)))
     }
 
     /// Returns the hash and epoch of entry `index`, if it is among the recently applied entries.

@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod corruption;
 pub(crate) mod history;
+mod probe;
 pub(crate) mod reconcile;
 pub(crate) mod restore;
 pub(crate) mod salvage;

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use openraft::Membership;
 use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder};
 
 use tallykeep_api_types::cluster::backup::BackupManifest;
@@ -29,7 +28,7 @@ use crate::consensus::snapshot::Builder;
 use crate::membership::metadata::Metadata;
 use crate::membership::removed::store_removed;
 use crate::records::{LOG_ID, MEMBERSHIP};
-use crate::types::{LogId, NodeAddress, StoredMembership, Vote};
+use crate::types::{LogId, NodeAddress, StoredMembership, Vote, membership_of_voters};
 
 /// Number of terms that a restored cluster skips. It exceeds the number of elections that the old cluster can have held
 /// since the backup, at two per second.
@@ -56,8 +55,7 @@ pub async fn initialize_restored(
     let term = contents.term.checked_add(TERM_GAP);
     let term = term.ok_or_else(|| invalid_data("the backup's term is too large"))?;
     let start = LogId::new_term_index(term, contents.applied);
-    let voters = vec![members.keys().copied().collect()];
-    let membership = Membership::new(voters, members).map_err(io::Error::other)?;
+    let membership = membership_of_voters(members);
     let membership = MEMBERSHIP.encode(&StoredMembership::new(Some(start), membership).into());
     let mark = LOG_ID.encode(&start.into());
     // A drill has another state than a successor, so it counts as another backup.

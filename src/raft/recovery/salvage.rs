@@ -1,4 +1,4 @@
-//! Salvages the audit entries from the possibly corrupt data directory of a stopped node.
+//! Salvages the audit entries and accounts from the possibly corrupt data directory of a stopped node.
 //!
 //! The Raft log is replayed in memory on each state in the directory, up to the first gap. All audit entries come from
 //! the replay that gets furthest. The last log entries are included, although they may never have been committed.
@@ -11,10 +11,12 @@ use std::ops::Range;
 use tallykeep_machine::audit::{EntryReader, ledger, redaction};
 use tallykeep_machine::format::BLOCK_ENTRIES;
 use tallykeep_machine::keys;
+use tallykeep_machine::limits::billing::Account;
 use tallykeep_machine::{
-    Batch, BindingKeys, Machine, ObjectRecord, ObjectRef, ObjectState, Row, SettingsRecord, Table,
-    VERSION_MAX, View, Write,
+    Batch, BindingKeys, Machine, NamespaceId, ObjectRecord, ObjectRef, ObjectState, Row,
+    SettingsRecord, Table, VERSION_MAX, View, Write,
 };
+use tallykeep_primitives::codec::{self, invalid_data};
 use tallykeep_storage::{SalvageReader, SalvagedState};
 
 use crate::records::ENTRY;
@@ -43,7 +45,8 @@ pub struct SalvagedLog {
     pub object: ObjectRef,
     /// The sequence numbers of the log's entries.
     pub sequences: Range<u64>,
-    shard: u64,
+    /// The number of the log's shard, which is unique in the cluster.
+    pub shard: u64,
 }
 
 impl<'a> Salvage<'a> {
@@ -78,6 +81,46 @@ impl<'a> Salvage<'a> {
             ));
         }
         Ok(salvage)
+    }
+
+    /// Returns the data of a state that has no Raft log, such as that of a backup.
+    pub fn without_log(state: &'a SalvagedState) -> Self {
+        Self { base: Some(state), changes: BTreeMap::new(), next: state.next }
+    }
+
+    /// Returns the number of Raft log entries that the data includes.
+    pub fn entry_count(&self) -> u64 {
+        self.next
+    }
+
+    /// Returns the time of the last write that the data includes, in ms since the Unix epoch.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn last_write_ms(&self) -> io::Result<u64> {
+        let machine = Machine::load(self)?;
+        Ok(machine.clock().to_unix_ms(machine.steady_ms()))
+    }
+
+    /// Calls `visit` with the namespace, the identifier and the contents of each account of metered limits.
+    ///
+    /// # Errors
+    /// If an account cannot be read.
+    pub fn for_each_account(
+        &self,
+        mut visit: impl FnMut(NamespaceId, &str, Account),
+    ) -> io::Result<()> {
+        let (from, to) = keys::account_range();
+        let mut result = Ok(());
+        self.for_each_row(Table::Cell, from, &to, |(key, row)| {
+            match (keys::split_account(&key), codec::decode_stored(&row)) {
+                (Some((namespace, _, identifier)), Ok(account)) => {
+                    visit(namespace, identifier, account)
+                }
+                _ => result = Err(invalid_data("an account is corrupt")),
+            }
+        })?;
+        result
     }
 
     /// Returns the bindings of the salvaged cluster, or none if they cannot be read.

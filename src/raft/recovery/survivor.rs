@@ -4,27 +4,33 @@
 //! One entry is appended to the survivor's log in a new term: a membership with only this node. At its next start, the
 //! node elects itself and commits its whole log, whether or not a majority had stored it. Writes that the lost majority
 //! had acknowledged without this node are lost.
+//!
+//! The survivor records the incarnation that it has replaced. If the other nodes return, they learn this from their
+//! calls to the survivor, and stop (`membership/join/run.rs`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::{Membership, RaftLogReader};
+use openraft::{EntryPayload, RaftLogReader};
 
-use tallykeep_machine::VERSION_MAX;
-use tallykeep_peer::Incarnation;
+use tallykeep_machine::{Batch, Machine, VERSION_MAX};
+use tallykeep_peer::{Dial, Incarnation};
 use tallykeep_storage::{LogStorage, Snapshots, StateStorage};
 
+use super::probe::PeerProbe;
 use super::reconcile::reconcile_stores;
+use crate::RaftSettings;
+use crate::bounds::REPLACED_INCARNATIONS_MAX;
 use crate::consensus::apply::{StateMachine, read_last_applied};
 use crate::consensus::log::Log;
 use crate::consensus::snapshot;
 use crate::membership::join::JoinState;
 use crate::membership::metadata::{self, Metadata};
 use crate::recovery::scrub;
-use crate::types::{Entry, LogId, NodeAddress, Vote};
+use crate::types::{Entry, LogId, NodeAddress, Vote, membership_of_voters};
 
 /// The term and index of a node's last log entry. Among several surviving nodes, the node with the greatest term, and
 /// then the greatest index, has the most up-to-date log.
@@ -64,6 +70,44 @@ impl Survivor {
         Ok(LastEntry { term: last.leader_id.term, index: last.index })
     }
 
+    /// Returns the time of the last write in the node's log, in ms since the Unix epoch, or `None` if there is no write.
+    ///
+    /// # Errors
+    /// As [`Self::last_entry`].
+    pub async fn last_write_ms(&self) -> io::Result<Option<u64>> {
+        let (last, _) = self.read_last_id_and_metadata().await?;
+        let machine = Machine::load(&*self.state)?;
+        let first_unapplied = self.state.position().index.map_or(0, |index| index + 1);
+        let mut raft_log = Log::new(self.log.clone());
+        let mut steady_ms = machine.steady_ms();
+        for index in (first_unapplied..=last.index).rev() {
+            let entry = raft_log.try_get_log_entries(index..=index).await?.pop();
+            if let Some(EntryPayload::Normal(batch)) = entry.map(|entry| entry.payload) {
+                steady_ms = Batch::decode(&batch.0, VERSION_MAX)?.at_ms;
+                break;
+            }
+        }
+        Ok((steady_ms > 0).then(|| machine.clock().to_unix_ms(steady_ms)))
+    }
+
+    /// Asks the other members whether the cluster still works. Returns the id of its leader if it does.
+    ///
+    /// # Errors
+    /// As [`Self::last_entry`].
+    pub async fn find_working_leader(
+        &self,
+        settings: &RaftSettings,
+        dial: Arc<dyn Dial>,
+    ) -> io::Result<Option<u64>> {
+        let (_, metadata) = self.read_last_id_and_metadata().await?;
+        let mut others = PeerProbe::new(settings, metadata.join.incarnation, dial);
+        // The first round may reveal a leader that has joined since this node stopped.
+        match others.find_confirmed_leader().await {
+            None => Ok(others.find_confirmed_leader().await),
+            found => Ok(found),
+        }
+    }
+
     /// Makes this node the only member of a new cluster, with the id `id` and the address `node`. Nodes with data of
     /// the old cluster are rejected, because the new cluster has a different incarnation.
     ///
@@ -78,19 +122,19 @@ impl Survivor {
         let vote = raft_log.read_vote().await?;
         let term = last.leader_id.term.max(vote.map_or(0, |vote| vote.leader_id.term)) + 1;
         // Written first, so that old nodes are rejected even if a later step fails.
-        metadata.join.incarnation = Some(Incarnation::random());
+        let previous = metadata.join.incarnation.replace(Incarnation::random());
+        metadata.join.replaced.extend(previous);
+        if metadata.join.replaced.len() > REPLACED_INCARNATIONS_MAX {
+            metadata.join.replaced.remove(0);
+        }
         metadata.join.founders.clear();
         metadata.join.state = JoinState::Member;
         metadata.join.is_alone = true;
         metadata.write(&*self.log).await?;
         // Before the entry: the vote's term must not be less than an entry's.
         raft_log.save_vote(&Vote::new(term, id)).await?;
-        let nodes = BTreeMap::from([(id, node)]);
-        let membership = Membership::new(vec![BTreeSet::from([id])], nodes);
-        let alone = Entry::new_membership(
-            LogId::new_term_index(term, last.index + 1),
-            membership.map_err(io::Error::other)?,
-        );
+        let membership = membership_of_voters(BTreeMap::from([(id, node)]));
+        let alone = Entry::new_membership(LogId::new_term_index(term, last.index + 1), membership);
         raft_log.blocking_append([alone]).await.map_err(io::Error::other)
     }
 

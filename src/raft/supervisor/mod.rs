@@ -338,7 +338,9 @@ impl Observation {
     fn has_diverged(&self) -> bool {
         let differ = |members: &Members| members.has_quorum(|id| self.differing.contains(&id));
         // Until this node has joined, its list of members may be from before others were added.
-        let outvotes = |peer: &Status| peer.ready && differ(&Members::all_voters(&peer.members));
+        let outvotes = |peer: &Status| {
+            peer.ready && differ(&Members::with_standbys(&peer.members, &peer.standbys))
+        };
         let is_left_out = !self.has_joined && self.peers.values().any(outvotes);
         // A restored node that encounters another cluster exits by itself, with an explanation.
         !self.is_new && (differ(&self.members) || is_left_out)

@@ -1,7 +1,7 @@
 //! All metrics.
 
 use prometheus::{
-    Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
+    Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
     IntGaugeVec, Opts, Registry,
 };
 
@@ -168,6 +168,8 @@ metrics! {
             "Index of the last entry that was removed from the log.");
         raft_lag_entries: IntGaugeVec = gauge_vec("tallykeep_raft_lag_entries",
             "On the leader: the number of entries by which each other node's log lags.", &["node"]);
+        standby_lag_seconds: GaugeVec = float_gauge_vec("tallykeep_standby_lag_seconds",
+            "On the leader: the age of the oldest write that each standby lacks. Absent if it is unknown.", &["node"]);
         command_version: IntGauge = gauge("tallykeep_command_version",
             "Newest version of commands that the cluster uses.");
         disk_free_bytes: IntGauge = gauge("tallykeep_disk_free_bytes",
@@ -219,6 +221,10 @@ fn gauge_vec(name: &str, help: &str, labels: &[&str]) -> IntGaugeVec {
 
 fn float_gauge(name: &str, help: &str) -> Gauge {
     Gauge::new(name, help).expect("a good name")
+}
+
+fn float_gauge_vec(name: &str, help: &str, labels: &[&str]) -> GaugeVec {
+    GaugeVec::new(Opts::new(name, help), labels).expect("good names")
 }
 
 fn histogram(name: &str, help: &str, buckets: &[f64]) -> Histogram {

@@ -73,6 +73,8 @@ pub(crate) struct JoinRecord {
     /// Whether an operator has made this node the only member of its cluster. Its configuration may still list other
     /// nodes.
     pub is_alone: bool,
+    /// The incarnations that `recover` has replaced in this data directory, oldest first.
+    pub replaced: Vec<Incarnation>,
 }
 
 impl JoinRecord {

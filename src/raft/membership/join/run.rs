@@ -14,7 +14,7 @@ use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
 use super::{Action, Event, ExitReason, Grant, JoinState, Mismatch, Notice, PeerReply, Round};
 use crate::membership::members::{Members, read_members_file};
-use crate::types::NodeAddress;
+use crate::types::{MemberRecord, NodeAddress};
 use crate::{Inner, Leadership, Progress, Reads};
 
 /// Interval at which a joining node polls its peers.
@@ -22,15 +22,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Waiting for a majority or a leader is normal, and is logged only after this long.
 const LOG_WAIT_AFTER: Duration = Duration::from_secs(5);
 
-/// The reason why this process must exit. The node's data is marked as outdated, so that the node catches up at its
-/// next start before it votes.
+/// The reason why this process must exit. Each variant contains a message for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JoinExit {
-    /// The message from the peer that rejected this process.
-    pub why: String,
-    /// Whether a newer process with the same node id is still running. Restarting this process would then force the
-    /// newer process to exit.
-    pub is_superseded: bool,
+pub enum JoinExit {
+    /// A newer process has run with this node's id, and has exited. This node catches up at its next start.
+    Outdated(String),
+    /// A newer process is running with this node's id. Restarting this process would force that one to exit.
+    Superseded(String),
+    /// A member has continued the cluster without this node, by `recover`. This node must not serve again.
+    Replaced(String),
 }
 
 /// Joins the cluster, and returns only when this process must exit.
@@ -50,9 +50,8 @@ pub(crate) async fn join_cluster(inner: &Inner, reads: &Reads) -> io::Result<Joi
             Action::Exit(ExitReason::OtherCluster { peer }) => {
                 return Err(other_cluster_error(peer));
             }
-            Action::Exit(end) => {
-                return Ok(JoinExit { why, is_superseded: end == ExitReason::Superseded });
-            }
+            Action::Exit(ExitReason::Superseded) => return Ok(JoinExit::Superseded(why)),
+            Action::Exit(ExitReason::Outdated) => return Ok(JoinExit::Outdated(why)),
             _ => tokio::select! {
                 biased;
                 (later, message) = inner.identity.wait_until_superseded() => {
@@ -65,7 +64,13 @@ pub(crate) async fn join_cluster(inner: &Inner, reads: &Reads) -> io::Result<Joi
                     let is_running = later.is_running;
                     inner.gate.step(Event::Rejected { start, is_running, has_majority }).await?
                 }
-                result = runner.execute_action(action) => runner.handle_result(result?).await?,
+                result = runner.execute_action(action) => {
+                    // Checked before the result is handled, so that a replaced node never starts to serve.
+                    if let Some(successor) = inner.find_successor().await {
+                        return Ok(JoinExit::Replaced(successor));
+                    }
+                    runner.handle_result(result?).await?
+                }
             },
         };
         runner.log_notice(note);
@@ -86,6 +91,7 @@ enum ActionResult {
     Queried { members: Members, listed: Members, replies: BTreeMap<u64, PeerReply> },
     Granted(Option<Grant>),
     CaughtUp,
+    Served,
 }
 
 impl Runner<'_> {
@@ -105,7 +111,12 @@ impl Runner<'_> {
                 inner.progress.clone().wait_for(is_met).await.map_err(io::Error::other)?;
                 Ok(ActionResult::CaughtUp)
             }
-            Action::Serve | Action::Exit(_) => std::future::pending().await,
+            Action::Serve => {
+                // The status requests keep asking the members, so that a successor is noticed once the network is back.
+                sleep(POLL_INTERVAL).await;
+                Ok(ActionResult::Served)
+            }
+            Action::Exit(_) => std::future::pending().await,
         }
     }
 
@@ -117,6 +128,7 @@ impl Runner<'_> {
             }
             ActionResult::Granted(grant) => gate.step(Event::Granted(*grant)).await?,
             ActionResult::CaughtUp => gate.step(Event::CaughtUp).await?,
+            ActionResult::Served => return Ok(None),
         };
         let action = gate.state().next_action();
         if action == Action::Serve {
@@ -142,7 +154,9 @@ impl Runner<'_> {
         if log.last()?.is_some() || state.position().index.is_some() {
             return Ok(());
         }
-        match raft.initialize(settings.members.clone()).await {
+        let nodes = settings.members.iter().map(|(id, address)| (*id, address.clone().into()));
+        let nodes: BTreeMap<u64, MemberRecord> = nodes.collect();
+        match raft.initialize(nodes).await {
             // Another founder was faster, and this node has voted for it.
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             other => other.map_err(io::Error::other),
@@ -159,7 +173,8 @@ impl Runner<'_> {
         if self.inner.gate.state().record.state != JoinState::New || !self.named.is_empty() {
             members.nodes = listed.clone().into_iter().chain(members.nodes).collect();
         }
-        (members, Members::all_voters(&listed))
+        let listed = Members::with_standbys(&listed, &members.standbys);
+        (members, listed)
     }
 
     async fn query_peers(&mut self) -> ActionResult {
@@ -281,6 +296,23 @@ fn other_cluster_error(peer: u64) -> io::Error {
 }
 
 impl Inner {
+    /// Returns a description of the member that has replaced this node's incarnation, if one has said so in reply to a
+    /// call at its address in the log.
+    async fn find_successor(&self) -> Option<String> {
+        for (id, address) in self.identity.claimed_successors() {
+            let members = self.members_in_log()?;
+            if members.nodes.get(&id).is_none_or(|member| member.peer != address) {
+                continue;
+            }
+            // This node may have missed the member's removal. A ready node has the current membership.
+            let statuses = self.peers.fetch_statuses().await;
+            if statuses.iter().all(|peer| !peer.ready || peer.members.contains_key(&id)) {
+                return Some(format!("node {id} at {address}"));
+            }
+        }
+        None
+    }
+
     /// Grants node `from` permission to rejoin after a loss of data. First confirms this node's leadership with a
     /// majority, which excludes `from` because it rejects appends. Returns `None` if this node is not the leader, or if
     /// `from` may not rejoin.
