@@ -32,4 +32,4 @@ pub use context::calls;
 pub use context::standard_headers::StandardHeaders;
 pub use middleware::auth::{Auth, Guard, HostNames, SharedFiles};
 pub use middleware::traffic::Telemetry;
-pub use serve::{serve, serve_degraded};
+pub use serve::{OutOfService, serve, serve_degraded};

@@ -25,7 +25,6 @@ use crate::bindings::Bindings;
 use crate::bounds::{CLIENTS_BYTES_MIN, DRAIN_TIMEOUT_MIN};
 use crate::connection::{self, ConnectionLimits};
 use crate::context::api::{Api, Budgets, Monitored, WorkBudgets};
-use crate::context::endpoints::MEMBERS;
 use crate::context::standard_headers::StandardHeaders;
 use crate::context::trees::TreeCache;
 use crate::handlers::cluster::{health, status};
@@ -98,17 +97,25 @@ pub fn serve(
     connection::serve(listener, tls, connections, requests, shutdown)
 }
 
-/// Runs a minimal server for a node whose data cannot be trusted. Serves `/healthz` and `/metrics`, and responds to all
-/// other requests with a 503 that contains `reason`.
+/// Why a node is out of service.
+pub struct OutOfService {
+    /// The finding that the metrics report.
+    pub finding: FindingKind,
+    /// Returns the current explanation for clients.
+    pub reason: Arc<dyn Fn() -> String + Send + Sync>,
+}
+
+/// Runs a minimal server for a node that is out of service. Serves `/healthz` and `/metrics`, and responds to all other
+/// requests with a 503 that contains the reason.
 ///
-/// No token is checked, because the stored tokens cannot be trusted either. So `/metrics` is reduced to what the public
+/// No token is checked, because the stored tokens may be corrupt or outdated. So `/metrics` is reduced to what the public
 /// `/readyz` reveals anyway.
 pub fn serve_degraded(
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
     connections: ConnectionLimits,
     bindings: &Bindings,
-    reason: Arc<dyn Fn() -> String + Send + Sync>,
+    cause: OutOfService,
     telemetry: Telemetry,
     shutdown: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
@@ -118,7 +125,7 @@ pub fn serve_degraded(
         traffic: Traffic::new(routes(), bindings, Tail::new(0, || 0), telemetry),
         guard: None,
         memory: Budget::new("requests", CLIENTS_BYTES_MIN),
-        dispatch: degraded_dispatcher(reason),
+        dispatch: degraded_dispatcher(cause),
     };
     let shutdown = shutdown.map(|()| DRAIN_TIMEOUT_MIN).boxed();
     connection::serve(listener, tls, connections, requests, shutdown)
@@ -132,13 +139,12 @@ pub(crate) fn dispatcher(api: Arc<Api>) -> Dispatcher {
         let response: ResponseFuture = if let Some(route) = target.route() {
             target.strip_binding_param(request.uri_mut());
             request.extensions_mut().insert(target);
-            let members = route.object_class().and_then(|_| api.members_header(request.headers()));
+            let members =
+                route.object_class().and_then(|_| api.discovery_headers(request.headers()));
             let response = routes::dispatch(route, request, api);
             match members {
                 None => response,
-                Some(urls) => {
-                    Box::pin(async { ([(MEMBERS, urls)], response.await).into_response() })
-                }
+                Some(headers) => Box::pin(async { (headers, response.await).into_response() }),
             }
         } else {
             // The error is built when the future is polled, because only then is the request's id available.
@@ -159,11 +165,11 @@ fn without_body(mut response: Response) -> Response {
 }
 
 /// Returns a dispatcher that serves `/healthz` and `/metrics`, and responds to all other requests with a 503 that
-/// contains `reason`.
-fn degraded_dispatcher(reason: Arc<dyn Fn() -> String + Send + Sync>) -> Dispatcher {
+/// contains `reason`. The metrics report `finding`, and that the node is not ready.
+fn degraded_dispatcher(OutOfService { finding, reason }: OutOfService) -> Dispatcher {
     gauges().build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
     gauges().ready.set(0);
-    health::set_gauges(|kind| matches!(kind, FindingKind::DataUntrusted | FindingKind::NotReady));
+    health::set_gauges(|kind| kind == finding || kind == FindingKind::NotReady);
     Arc::new(move |_: Target, request: Request| {
         let reason = reason.clone();
         Box::pin(async move {

@@ -52,7 +52,9 @@ pub(crate) async fn create_token(
     let members = current_members(&api).await?;
     require_member(&members, replaces)?;
     // The replaced node stops responding before the new node has received its last response.
-    let rank = |member: &Member| (Some(member.id) == replaces, member.id != api.cluster.id());
+    let rank = |member: &Member| {
+        (Some(member.id) == replaces, member.standby, member.id != api.cluster.id())
+    };
     let address = members.into_iter().min_by_key(rank).map(|member| member.http);
 
     let ttl_ms = ttl_ms.map_or(JOIN_TOKEN_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get());
@@ -96,8 +98,8 @@ pub(crate) async fn admit(State(api): ApiState, headers: HeaderMap, body: Payloa
     Ok(tokens::secret_response(&JoinResponse { assignment, members, settings, files }))
 }
 
-/// `POST /admin/join/promote`: adds the joining node to the cluster, makes it a voter, and removes the node that it
-/// replaces, if any.
+/// `POST /admin/join/promote`: adds the joining node to the cluster, makes it a voter unless it is a standby, and
+/// removes the node that it replaces, if any.
 pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payload) -> HttpResult {
     set_audit_details(json!({}));
     let request: JoinRequest = body.parse_strict()?;
@@ -107,15 +109,18 @@ pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payl
     // No address may occur twice.
     let has_address =
         members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &request));
-    let JoinRequest { http, peer, .. } = request;
+    let JoinRequest { http, peer, standby, .. } = request;
     tokio::try_join!(check_port(&http), check_port(&peer))?;
     if has_address && let Some(remove) = remove.clone() {
         api.cluster.change_membership(remove).await?;
     }
-    api.cluster.change_membership(Change::Add { id, http, peer }).await?;
+    let mut changed =
+        api.cluster.change_membership(Change::Add { id, http, peer, standby }).await?;
     check_links(&api.cluster.cluster_report().await.nodes, id, replaces)?;
-    let promote = Change::Promote { id, instead_of: replaces, force: false };
-    let mut changed = api.cluster.change_membership(promote).await?;
+    if !standby {
+        let promote = Change::Promote { id, instead_of: replaces, force: false };
+        changed = api.cluster.change_membership(promote).await?;
+    }
     // The replaced node is still a member if it had no vote.
     let is_left = changed.members.iter().any(|member| Some(member.id) == replaces);
     if is_left && let Some(remove) = remove {
@@ -194,6 +199,16 @@ async fn redeem_token(api: &Api, headers: &HeaderMap, request: &JoinRequest) -> 
     if own.is_none() {
         require_member(&members, replaces)?;
     }
+    let replaced = members.iter().find(|member| Some(member.id) == replaces);
+    if let Some(Member { id, standby, .. }) = replaced.filter(|it| it.standby != request.standby) {
+        let message = match standby {
+            true => format!("the token replaces node {id}, which is a standby: add --standby"),
+            false => format!(
+                "the token replaces node {id}, which is not a standby: omit --standby, or use a token without --replace"
+            ),
+        };
+        return Err(Error::new(Code::StandbyMismatch, message));
+    }
     let others = || members.iter().filter(|it| Some(it.id) != own && Some(it.id) != replaces);
     if let Some(Member { id, peer, .. }) = others().find(|it| shares_address(it, request)) {
         let message = format!(
@@ -234,7 +249,7 @@ fn require_member(members: &[Member], id: Option<u64>) -> Result<()> {
 }
 
 fn validate_request(
-    JoinRequest { secret, assignment, http, peer }: &JoinRequest,
+    JoinRequest { secret, assignment, http, peer, standby }: &JoinRequest,
 ) -> std::result::Result<(), String> {
     if secret.len() < JOIN_SECRET_BYTES_MIN {
         return Err(format!("secret must have at least {JOIN_SECRET_BYTES_MIN} bytes"));
@@ -242,7 +257,7 @@ fn validate_request(
     let id = assignment.as_ref().map_or(1, |node| node.id);
     let http = http.clone();
     let peer = peer.clone();
-    tallykeep_raft::check_change(&Change::Add { id, http, peer })
+    tallykeep_raft::check_change(&Change::Add { id, http, peer, standby: *standby })
 }
 
 /// Returns the files that this node sends to joining nodes, and the files of its CA.
@@ -268,7 +283,7 @@ async fn read_ca_fingerprint(api: &Api) -> Result<Fingerprint> {
 /// Returns the cluster's members, reflecting all acknowledged changes.
 async fn current_members(api: &Api) -> Result<Vec<Member>> {
     api.cluster.read(|_| Ok(())).await?;
-    Ok(api.cluster.cluster_report().await.nodes.into_iter().map(|node| node.member).collect())
+    Ok(api.cluster.describe_members())
 }
 
 fn incarnation(api: &Api) -> u128 {
@@ -286,7 +301,13 @@ mod tests {
     fn node(id: u64, role: Role, reaches: &[u64]) -> Node {
         let is_up = role != Role::Unreachable;
         Node {
-            member: Member { id, voter: id != 3, http: format!("h:{id}"), peer: format!("p:{id}") },
+            member: Member {
+                id,
+                voter: id != 3,
+                standby: false,
+                http: format!("h:{id}"),
+                peer: format!("p:{id}"),
+            },
             role,
             last_log: None,
             applied: None,
@@ -297,6 +318,7 @@ mod tests {
             version_max: None,
             starts: None,
             committed: None,
+            lag_ms: None,
         }
     }
 

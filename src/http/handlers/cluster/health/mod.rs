@@ -12,13 +12,19 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use tallykeep_api_types::{Certificate, Cluster, FindingKind, Severity};
+use tallykeep_machine::View;
 use tallykeep_machine::cluster::token;
+use tallykeep_machine::format::{
+    EXPIRED_RESERVATIONS_MAX, POLICIES_MAX, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX, TERMS_MAX,
+    TOKENS_MAX,
+};
+use tallykeep_machine::limits::{policy, reservation};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::metrics::{self, gauges};
 
 use crate::bounds::HEALTH_READ_TIMEOUT;
 use crate::context::api::Api;
-use rules::{DiskObservations, Observations};
+use rules::{Ceiling, DiskObservations, Observations};
 
 /// Returns the cluster's status as seen by this node, including the health findings.
 pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
@@ -71,6 +77,7 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
         let lock = api.work.health.clone().lock_owned().await;
         blocking(move || {
             let _lock = lock;
+            let tokens = token::list(api.cluster.state())?;
             Ok(DiskObservations {
                 settings_warnings: api.proposer.settings_warnings()?,
                 expiry_delay_ms: api.proposer.expiry_delay_ms()?,
@@ -80,16 +87,34 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
                 awaits_recovery_key: api.cosign.awaits_recovery_key(),
                 recovery_file: api.monitored.recovery_file.clone().filter(|path| path.exists()),
                 is_erasure_pending: api.cosign.is_erasure_pending()?,
-                tokens: token::list(api.cluster.state())?
-                    .into_iter()
-                    .map(|it| it.record.token)
-                    .collect(),
+                standbys_pending_erasure: api.cosign.standbys_pending_erasure()?,
+                ceilings: read_ceilings(api.cluster.state(), tokens.len() as u64)?,
+                tokens: tokens.into_iter().map(|it| it.record.token).collect(),
                 descriptors_percent: metrics::open_files_percent(),
             })
         })
         .await
     };
     timeout(HEALTH_READ_TIMEOUT, read).await?
+}
+
+/// Returns the fixed ceilings that a cluster approaches as it gains customers or traffic.
+fn read_ceilings(state: &dyn View, token_count: u64) -> io::Result<Vec<Ceiling>> {
+    let policies = policy::load_totals(state)?;
+    let reservations = reservation::load_totals(state)?;
+    let ceilings = [
+        ("identifiers with terms", policies.identifiers, TERMS_MAX),
+        ("policies", policies.policies, POLICIES_MAX),
+        ("API tokens", token_count, TOKENS_MAX),
+        ("open reservations", reservations.open, RESERVATIONS_MAX),
+        ("stored reservations", reservations.reservations, RESERVATIONS_STORED_MAX),
+        (
+            "expired reservations that can still be billed",
+            reservations.expired,
+            EXPIRED_RESERVATIONS_MAX,
+        ),
+    ];
+    Ok(ceilings.map(|(name, used, max)| Ceiling { name, used, max }).into())
 }
 
 /// Sets the gauge of every kind of finding to 1 if present, and otherwise to 0, so that every time series is always

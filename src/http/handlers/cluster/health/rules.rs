@@ -1,11 +1,12 @@
 //! Decides which findings apply. Pure: no I/O, and no clock.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use tallykeep_api_types::FindingKind::{self, *};
-use tallykeep_api_types::{Backups, Clock, Cluster, Disk, Finding, Role, View};
+use tallykeep_api_types::{Backups, Clock, Cluster, Disk, Finding, Node, Role, View};
 use tallykeep_cosign::WitnessFailure::{self, Conflict, Rejected, Unavailable};
 use tallykeep_machine::Token;
 use tallykeep_primitives::duration::{DAY_MS, format_ms};
@@ -16,6 +17,10 @@ use tallykeep_tls::{Expiry, Urgency};
 /// A node is reported as lagging if its log is this many entries behind the leader's, or if it has this many unapplied
 /// entries.
 const LAG_ENTRIES_MAX: u64 = 10_000;
+/// A health finding is reported if a standby lacks a write that is older than this.
+const STANDBY_LAG_MS_MAX: u64 = 10_000;
+/// A health finding is reported if more than this percentage of a fixed ceiling is used.
+const CEILING_PERCENT_MAX: u64 = 80;
 /// A health finding is reported if the removal of expired data is delayed by more than this.
 const EXPIRY_DELAY_MS_MAX: u64 = 60_000;
 /// A health finding is reported if a witness takes longer than this to cosign the ledger. It is twice the longest
@@ -64,8 +69,19 @@ pub(super) struct DiskObservations {
     /// The recovery file beside this node's configuration, if there is one.
     pub(super) recovery_file: Option<PathBuf>,
     pub(super) is_erasure_pending: bool,
+    /// The standbys that have not confirmed the newest erasure.
+    pub(super) standbys_pending_erasure: BTreeSet<u64>,
     pub(super) tokens: Vec<Token>,
+    pub(super) ceilings: Vec<Ceiling>,
     pub(super) descriptors_percent: u64,
+}
+
+/// A fixed maximum that a growing cluster can reach, and how much of it is used.
+pub(super) struct Ceiling {
+    /// What is counted, as a plural noun.
+    pub(super) name: &'static str,
+    pub(super) used: u64,
+    pub(super) max: u64,
 }
 
 /// Returns all findings, critical ones first.
@@ -75,7 +91,13 @@ pub(super) fn evaluate(cluster: &Cluster, observed: &Observations) -> Vec<Findin
     if !cluster.view.removed {
         findings.check_members(&cluster.view, observed);
     }
-    findings.check_own_node(cluster.view.id, observed);
+    let View { id, nodes, .. } = &cluster.view;
+    // A standby is not ready whenever it lags by a second or two, and no client needs it.
+    let is_standby = nodes.iter().any(|node| node.member.id == *id && node.member.standby);
+    if !is_standby && let Some(why) = &observed.not_ready {
+        findings.add(NotReady, *id, format!("not ready ({why})"));
+    }
+    findings.check_own_node(*id, observed);
     if let Some(backups) = &cluster.backups {
         findings.check_backups(cluster.view.id, backups, observed.backup_age_ms);
     }
@@ -101,22 +123,21 @@ impl Findings {
         if observed.not_ready.is_some() && (view.leader.is_none() || !observed.reaches_majority) {
             self.add(NoLeader, view.id, "reaches no leader with a majority, so requests fail");
         }
-        let leader = view.nodes.iter().find(|node| Some(node.member.id) == view.leader);
+        let common_version = view.nodes.iter().filter_map(|node| node.version_max).min();
         for node in &view.nodes {
             let id = node.member.id;
-            let peer = &node.member.peer;
+            if node.member.standby {
+                self.check_standby(node);
+            } else {
+                self.check_voter(view, node);
+            }
             if node.role == Role::Unreachable {
-                self.add(PeerUnreachable, view.id, format!("cannot reach node {id} at {peer}"));
+                if let Some(version) = common_version.filter(|common| *common > view.version) {
+                    let message =
+                        format!("the switch to command version {version} waits for node {id}");
+                    self.add(UpgradeUnfinished, None, message);
+                }
                 continue;
-            }
-            if !node.ready && id != view.id {
-                self.add(NotReady, id, "not ready (its /readyz gives the reason)");
-            }
-            if !node.member.voter {
-                self.add(NonVoter, id, "a member without a vote");
-            }
-            if let Some(lag) = excessive_lag(leader.and_then(|it| it.last_log), node.last_log) {
-                self.add(FollowerBehind, id, format!("the log is {lag} entries behind"));
             }
             if let Some(lag) = excessive_lag(node.last_log, node.applied) {
                 self.add(ApplyBehind, id, format!("{lag} log entries are not applied yet"));
@@ -140,12 +161,42 @@ impl Findings {
         }
     }
 
+    /// Checks the availability of a node that votes, or is being added in order to vote.
+    fn check_voter(&mut self, view: &View, node: &Node) {
+        let id = node.member.id;
+        if node.role == Role::Unreachable {
+            let peer = &node.member.peer;
+            return self.add(PeerUnreachable, view.id, format!("cannot reach node {id} at {peer}"));
+        }
+        if !node.ready && id != view.id {
+            self.add(NotReady, id, "not ready (its /readyz gives the reason)");
+        }
+        if !node.member.voter {
+            self.add(NonVoter, id, "a member without a vote");
+        }
+        let leader = view.nodes.iter().find(|node| Some(node.member.id) == view.leader);
+        if let Some(lag) = excessive_lag(leader.and_then(|it| it.last_log), node.last_log) {
+            self.add(FollowerBehind, id, format!("the log is {lag} entries behind"));
+        }
+    }
+
+    /// Checks that a standby could take over with little loss. The finding concerns the cluster, so that the voters export
+    /// it even if the standby's site is cut off.
+    fn check_standby(&mut self, node: &Node) {
+        let problem = match (node.role, node.lag_ms) {
+            (Role::Unreachable, _) => "does not respond".to_owned(),
+            (Role::Joining, None) => "is catching up".to_owned(),
+            (_, Some(lag_ms)) if lag_ms > STANDBY_LAG_MS_MAX => {
+                format!("lags by more than {}", format_ms(STANDBY_LAG_MS_MAX))
+            }
+            _ => return,
+        };
+        self.add(StandbyBehind, None, format!("the standby, node {}, {problem}", node.member.id));
+    }
+
     /// Checks the conditions that only this node can observe.
     fn check_own_node(&mut self, id: u64, observed: &Observations) {
         let Observations { queue_percent, audit_differences, .. } = *observed;
-        if let Some(why) = &observed.not_ready {
-            self.add(NotReady, id, format!("not ready ({why})"));
-        }
         for (caller, why) in &observed.outsiders {
             self.add(OutdatedNode, id, format!("recent contact from node {caller}, which {why}"));
         }
@@ -230,6 +281,23 @@ impl Findings {
                 self.add(TokenExpires, None, format!("the token {name:?} expires at {time}"));
             }
         }
+        if let Ok(stored) = &observed.disk {
+            for id in &stored.standbys_pending_erasure {
+                let message = format!(
+                    "a redaction is pending until the standby, node {id}, confirms it or is removed"
+                );
+                self.add(ErasurePending, None, message);
+            }
+            for Ceiling { name, used, max } in &stored.ceilings {
+                if used * 100 > max * CEILING_PERCENT_MAX {
+                    let message = format!(
+                        "the cluster has {} % of its maximum of {max} {name}",
+                        used * 100 / max
+                    );
+                    self.add(CeilingNear, None, message);
+                }
+            }
+        }
         for (binding, has_rejected) in &observed.quotas {
             match has_rejected {
                 true => self.add(QuotaReached, None, format!("a quota of {binding} is used up")),
@@ -239,7 +307,8 @@ impl Findings {
     }
 
     fn check_backups(&mut self, id: u64, backups: &Backups, age_ms: u64) {
-        let Backups { url, newest_time, interval_ms, error, deleted_for_space, broken } = backups;
+        let Backups { url, newest_time, interval_ms, error, deleted_for_space, broken, .. } =
+            backups;
         if *deleted_for_space {
             let message = format!(
                 "the oldest backups in {url} were deleted, because the disk is short of space"

@@ -60,6 +60,7 @@ impl Fixture {
             disk: Ok(DiskObservations {
                 expiry_delay_ms: 60_000,
                 descriptors_percent: 80,
+                ceilings: vec![Ceiling { name: "policies", used: 800, max: 1000 }],
                 has_signing_keys: true,
                 tokens: vec![
                     token(Scopes::CHECK, NOW_MS + 14 * DAY_MS),
@@ -74,6 +75,16 @@ impl Fixture {
 
     fn peer(&mut self) -> &mut tallykeep_api_types::Node {
         &mut self.cluster.view.nodes[1]
+    }
+
+    /// Makes node 2 a standby that lags as far as it may without a warning, and returns it.
+    fn standby(&mut self) -> &mut tallykeep_api_types::Node {
+        let node = self.peer();
+        node.member.voter = false;
+        node.member.standby = true;
+        node.ready = false;
+        node.lag_ms = Some(10_000);
+        node
     }
 
     fn stored(&mut self) -> &mut DiskObservations {
@@ -103,6 +114,11 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.peer().ready = false, NotReady, Some(2), "/readyz"),
     (|it| it.peer().role = Role::Unreachable, PeerUnreachable, Some(1), "node 2 at n2:7101"),
     (|it| it.peer().member.voter = false, NonVoter, Some(2), "vote"),
+    (|it| it.standby().lag_ms = Some(10_001), StandbyBehind, None, "node 2, lags by more than 10s"),
+    (|it| it.standby().role = Role::Unreachable, StandbyBehind, None, "node 2, does not respond"),
+    (|it| (it.standby().role, it.peer().lag_ms) = (Role::Joining, None), StandbyBehind, None, "catching up"),
+    (|it| it.stored().standbys_pending_erasure = [4].into(), ErasurePending, None, "the standby, node 4"),
+    (|it| it.stored().ceilings[0].used += 1, CeilingNear, None, "80 % of its maximum of 1000 policies"),
     (|it| it.own.outsiders = vec![(4, "was removed")], OutdatedNode, Some(1), "node 4, which was removed"),
     (|it| it.peer().last_log = Some(9_999), FollowerBehind, Some(2), "10001"),
     (|it| it.peer().applied = Some(9_999), ApplyBehind, Some(2), "10001"),
@@ -112,7 +128,7 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.peer().disk_hangs = Some(true), DiskFails, Some(2), "hangs"),
     (|it| it.own.disk = Err("timed out".into()), DiskFails, Some(1), "timed out"),
     (|it| it.own.clock.wall_time -= 6000, ClockSkew, Some(1), "this node's wall clock"),
-    (|it| it.own.clock.unconfirmed_ms = 1, DeletionPaused, None, "deletion"),
+    (|it| it.own.clock.unconfirmed_ms = 1, DeletionPaused, None, "statements and deletion"),
     (|it| it.own.queue_percent += 1, ProposalQueueFull, Some(1), "51 %"),
     (|it| it.own.is_untrusted = true, DataUntrusted, Some(1), "corrupt"),
     (|it| it.own.audit_differences = 1, AuditDiffers, Some(1), "altered"),
@@ -184,4 +200,25 @@ fn a_failing_first_backup_is_reported_as_overdue_and_failing() {
     fixture.backups().newest_time = None;
     fixture.backups().error = Some("why".into());
     assert_eq!(fixture.kinds(), ["backup_old", "backup_fails"]);
+}
+
+#[test]
+fn a_standby_with_a_small_lag_causes_no_finding_on_any_node() {
+    let mut fixture = Fixture::healthy();
+    fixture.standby();
+    assert_eq!(fixture.kinds(), [""; 0]);
+    fixture.cluster.view.id = 2;
+    fixture.own.not_ready = Some("this node did not catch up with the leader in time".into());
+    assert_eq!(fixture.kinds(), [""; 0]);
+}
+
+#[test]
+fn an_upgrade_that_waits_for_an_absent_standby_names_it() {
+    let mut fixture = Fixture::healthy();
+    fixture.cluster.view.version = 1;
+    fixture.standby().role = Role::Unreachable;
+    fixture.peer().version_max = None;
+    let findings = rules::evaluate(&fixture.cluster, &fixture.own);
+    assert_eq!(fixture.kinds(), ["standby_behind", "upgrade_unfinished"]);
+    assert_eq!(findings[1].message, "the switch to command version 2 waits for node 2");
 }

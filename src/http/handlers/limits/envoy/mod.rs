@@ -157,12 +157,14 @@ pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call)
             match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
                 Outcome::Settled(_) => return Ok(CommitResponse { reservation_released: true }),
                 Outcome::Rejected(unknown @ Rejection::UnknownReservation) => {
-                    // An unsettled reservation of a metered limit would still be stored, so this is a repeat.
+                    // An unsettled reservation of a metered limit would still be stored, so this is probably a repeat.
                     if find_rules(api, scope, &request, HITS_MAX, true)
                         .await?
                         .include_metered_limit()
                     {
-                        return Err(error::from_rejection(unknown));
+                        let error = error::from_rejection(unknown);
+                        log_uncounted_cost(None, &error);
+                        return Err(error);
                     }
                 }
                 other => return Err(error::from_outcome(&other)),
