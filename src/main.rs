@@ -43,7 +43,7 @@ enum Command {
     Init(setup::Init),
     /// Add this machine to a running cluster.
     ///
-    /// The command writes the configuration, starts the node, and waits until the node is a voter. If the command is
+    /// The command writes the configuration, starts the node, and waits until the node has caught up. If the command is
     /// interrupted, run it again. See docs/operations/install.md.
     Join(setup::Join),
     /// Run a node of a cluster.
@@ -128,9 +128,9 @@ enum Command {
     },
     /// Continue with one node after a majority is lost permanently.
     ///
-    /// Run this command on a surviving node that is stopped. Without `--unsafe-forget-others`, it changes nothing, and
-    /// shows how much of the log the node has. If several nodes have survived, use the one with the highest term, and
-    /// among those the one with the highest index. See docs/operations/recovery.md.
+    /// Run this command on a stopped standby, or on a surviving voter. Without `--unsafe-forget-others`, it changes nothing, and
+    /// shows up to what time the node has data. If several nodes have survived, use the one with the highest term, and
+    /// among those the one with the highest index. See docs/operations/disasters.md.
     Recover {
         /// The node's configuration file.
         #[arg(long, value_name = "FILE")]
@@ -139,8 +139,8 @@ enum Command {
         overrides: Overrides,
         /// Make this node the only member of the cluster.
         ///
-        /// Changes that were acknowledged without this node are lost. Never start the other nodes again with their old
-        /// data.
+        /// Changes that were acknowledged without this node are lost. The command fails while the other nodes have a
+        /// leader that this node reaches.
         #[arg(long)]
         unsafe_forget_others: bool,
     },
@@ -268,7 +268,7 @@ async fn serve(settings: Settings) -> ExitCode {
     });
     let code = match server::run(settings, shutdown).await {
         Ok(()) => exit::DONE,
-        Err(ServeError::Untrusted(_)) => {
+        Err(ServeError::Untrusted(_) | ServeError::Replaced(_)) => {
             tracing::error!(error = %os::restart(), "cannot restart the process");
             exit::FAILED
         }

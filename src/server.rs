@@ -3,7 +3,7 @@
 
 mod addresses;
 mod memory;
-mod untrusted;
+mod out_of_service;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -123,6 +123,10 @@ pub enum ServeError {
     /// a restart reliably closes all files. The new process waits until it may quarantine the data.
     #[error("{}", .0.describe())]
     Untrusted(IntegrityFault),
+    /// Another node has continued the cluster with `recover`, and the data directory is marked as replaced. The process
+    /// must restart in order to close its files. The new process does not serve while the marker exists.
+    #[error("{0}")]
+    Replaced(String),
 }
 
 /// Runs one node until `shutdown` resolves, then stops it gracefully.
@@ -140,13 +144,19 @@ pub fn run(
 async fn serve(settings: Settings, mut shutdown: BoxFuture<'static, ()>) -> Result<(), ServeError> {
     memory::log_plan(&settings);
     check_format(&settings.data).map_err(|source| data_error(&settings, source))?;
-    if !untrusted::wait_for_quarantine(&settings, &mut shutdown).await? {
+    if !out_of_service::wait_while_replaced(&settings, &mut shutdown).await?
+        || !out_of_service::wait_for_quarantine(&settings, &mut shutdown).await?
+    {
         return Ok(());
     }
     let served = run_node(&settings, &mut shutdown).await;
+    if matches!(served, Err(ServeError::Replaced(_))) && shutdown.as_mut().now_or_never().is_some()
+    {
+        return Ok(());
+    }
     if let Err(ServeError::Untrusted(finding)) = &served
         && (shutdown.as_mut().now_or_never().is_some()
-            || !untrusted::persist_fault_marker(&settings, finding, &mut shutdown).await?)
+            || !out_of_service::persist_fault_marker(&settings, finding, &mut shutdown).await?)
     {
         return Ok(());
     }
@@ -288,7 +298,7 @@ async fn run_node(
             () = &mut *shutdown => break None,
             finding = node.corruption_monitor().wait_for_fault(), if !is_announced => {
                 is_announced = true;
-                untrusted::report_fault(settings, &finding);
+                out_of_service::report_fault(settings, &finding);
             }
             () = &mut standing_down, if is_announced => {
                 break node.corruption_monitor().fault().map(ServeError::Untrusted);
@@ -296,8 +306,9 @@ async fn run_node(
             reason = node.wait_until_stopped() => break Some(ServeError::Stopped(reason)),
             ended = &mut joined => {
                 break Some(match ended.map_err(io::Error::other).flatten() {
-                    Ok(JoinExit { why, is_superseded: true }) => ServeError::Superseded(why),
-                    Ok(JoinExit { why, is_superseded: false }) => ServeError::Outdated(why),
+                    Ok(JoinExit::Superseded(why)) => ServeError::Superseded(why),
+                    Ok(JoinExit::Outdated(why)) => ServeError::Outdated(why),
+                    Ok(JoinExit::Replaced(successor)) => out_of_service::mark_replaced(settings, &successor),
                     Err(error) => data_error(settings, error),
                 });
             }
@@ -329,7 +340,7 @@ async fn run_node(
     let flushed = node.shutdown().await;
     let finding = node.corruption_monitor().fault();
     if !is_announced && let Some(finding) = &finding {
-        untrusted::report_fault(settings, finding);
+        out_of_service::report_fault(settings, finding);
     }
     match (failure, finding) {
         (None, _) => flushed.map_err(|source| data_error(settings, source)),
@@ -352,7 +363,7 @@ fn startup_error(
     else {
         return data_error(settings, source);
     };
-    untrusted::report_fault(settings, &finding);
+    out_of_service::report_fault(settings, &finding);
     ServeError::Untrusted(finding)
 }
 
@@ -480,7 +491,15 @@ async fn start_raft_node(
     node.map_err(|error| startup_error(settings, error, monitor.fault()))
 }
 
-fn raft_settings(settings: &Settings) -> RaftSettings {
+/// Returns the means of connecting to the other nodes, for a command that runs while this node is stopped.
+///
+/// # Errors
+/// If the node's certificates cannot be loaded.
+pub(crate) async fn load_dialer(settings: &Settings) -> Result<Arc<dyn Dial>, ServeError> {
+    Ok(Certificates::load(settings)?.dialer(&addresses::load_cache(&settings.data).await))
+}
+
+pub(crate) fn raft_settings(settings: &Settings) -> RaftSettings {
     RaftSettings {
         cluster: settings.cluster.clone(),
         id: settings.id,

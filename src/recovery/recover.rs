@@ -1,4 +1,4 @@
-//! `tallykeep recover`: continues a cluster from one surviving node after a majority is lost.
+//! `tallykeep recover`: continues a cluster from a standby, or from one surviving voter, after a majority is lost.
 
 use std::io;
 use std::sync::Arc;
@@ -6,16 +6,27 @@ use std::sync::Arc;
 use tallykeep_cli::outln;
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_primitives::integrity::IntegrityFault;
+use tallykeep_primitives::time::format_millis;
 use tallykeep_storage::Quarantine;
 
 use crate::config::Settings;
 use crate::os;
-use crate::server::{configured_members, open_stores};
+use crate::server::{configured_members, load_dialer, open_stores, raft_settings};
 
-/// Prints the last log entry of the stopped node. With `forget_others`, also turns the node into a single-node cluster.
+const SILENCE_WARNING: &str = "Warning: no leader responds, but the cause may be a broken link. If the other nodes still \
+    run,\nboth sides serve after a takeover, until they can reach each other.";
+const DRY_RUN_NOTICE: &str = "Nothing was changed. With --unsafe-forget-others, this node continues alone with this \
+    data,\nand later changes that were acknowledged without it are lost. If several nodes are left, choose the\none \
+    with the highest term, and then the highest index.";
+const NEXT_STEPS: &str = "The former members stop serving as soon as they reach this node. See \
+    docs/operations/disasters.md.";
+
+/// Prints how recent the data of the stopped node is. With `forget_others`, also turns the node into a single-node
+/// cluster.
 ///
 /// # Errors
-/// If the node is running, or its data is incomplete, corrupt, unreadable or unwritable.
+/// If the node is running, or its data is incomplete, corrupt, unreadable or unwritable. With
+/// `forget_others`, also if the other nodes still have a leader.
 pub async fn run(settings: Settings, forget_others: bool) -> io::Result<()> {
     if !settings.data.is_dir() {
         let message = format!("the directory {} does not exist", settings.data.display());
@@ -35,25 +46,39 @@ pub async fn run(settings: Settings, forget_others: bool) -> io::Result<()> {
     let id = settings.id;
     let held = survivor.last_entry().await?;
     outln!("node {id} has the log up to index {} of term {}", held.index, held.term);
-    if forget_others {
-        let node = configured_members(&settings).remove(&id).unwrap_or_default();
-        survivor.force_new_cluster(id, node).await?;
-        outln!(
-            "node {id} is now a single-node cluster: start it, and add new nodes to it.\n\
-             The former members are rejected if they start with their old data:\n\
-             move their data directories away first."
-        );
-    } else {
-        outln!(
-            "Nothing was changed. With --unsafe-forget-others, this node continues alone with these \
-             entries.\n\
-             Later entries that a majority acknowledged without it are lost, and the other nodes must never\n\
-             return. If several nodes are left, choose the one with the highest term, and then the highest\n\
-             index."
-        );
+    if let Some(written_ms) = survivor.last_write_ms().await? {
+        outln!("node {id} has the data up to {}", format_millis(written_ms));
     }
+    let dial = load_dialer(&settings).await.map_err(io::Error::other)?;
+    let leader = survivor.find_working_leader(&raft_settings(&settings), dial).await?;
+    let outcome = match leader {
+        Some(leader) => {
+            let message = format!(
+                "the cluster still works: node {leader} is its leader. Nothing was changed. Start this node \
+                 again, or stop the other nodes first if this node must take over"
+            );
+            if forget_others {
+                Err(io::Error::other(message))
+            } else {
+                outln!("Warning: {message}.");
+                Ok(())
+            }
+        }
+        None if forget_others => {
+            let node = configured_members(&settings).remove(&id).unwrap_or_default();
+            survivor.force_new_cluster(id, node).await?;
+            outln!(
+                "{SILENCE_WARNING}\nnode {id} is now a single-node cluster: start it, and add new nodes to it.\n{NEXT_STEPS}"
+            );
+            Ok(())
+        }
+        None => {
+            outln!("{SILENCE_WARNING}\n{DRY_RUN_NOTICE}");
+            Ok(())
+        }
+    };
     let closed = tokio::task::spawn_blocking(move || survivor.log.close());
-    closed.await.map_err(io::Error::other)?
+    outcome.and(closed.await.map_err(io::Error::other)?)
 }
 
 fn unusable_data_error(fault: &IntegrityFault) -> io::Error {

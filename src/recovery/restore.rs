@@ -1,6 +1,7 @@
 //! `tallykeep restore`: initializes new nodes with the state in a backup file.
 
-use std::io::{self, ErrorKind, Read};
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 
 use indicatif::HumanBytes;
@@ -25,7 +26,7 @@ use crate::server::{configured_members, open_stores_unchecked};
 const SUCCESSOR_NOTICE: &str = "Every change after this backup is undone. Before clients return, repeat the later \
     revocations of tokens, the grants, revocations and refunds of credits, and the changes to legal holds and settings. \
     Run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger, because redacted texts \
-    are back. See docs/operations/backup.md.";
+    are back. See docs/operations/disasters.md#recover-lost-changes.";
 const DRILL_NOTICE: &str = "This is a drill. Give it no archive, scheduled backups or witnesses, even if `tallykeep \
     status` asks for them. Check its data, and then erase it. See docs/operations/backup.md#drill.";
 const OUTDATED_NOTICE: &str = "If it comes from an outdated recovery file or configuration, a secret that you had \
@@ -282,6 +283,22 @@ fn unpack(
     let snapshot = incoming.finish()?;
     state.install(snapshot.path())?;
     Ok(id)
+}
+
+/// Writes the database files of a backup into the empty directory `dir`.
+pub(crate) async fn extract(file: &BackupFile, dir: &Path) -> io::Result<()> {
+    let reader = open_backup(file).await?;
+    let from = file.clone();
+    let dir = dir.to_owned();
+    let extracted = blocking(move || {
+        for file in &reader.manifest().files {
+            std::fs::File::create_new(dir.join(&file.name))?;
+        }
+        read_backup(&from, reader, |file, _, chunk| {
+            OpenOptions::new().append(true).open(dir.join(&file.name))?.write_all(chunk)
+        })
+    });
+    extracted.await.map(drop).map_err(|error| with_context(file, &error))
 }
 
 /// Opens a backup file, and reads its manifest.

@@ -1,16 +1,20 @@
 //! `tallykeep salvage`: exports the audit entries that exist in a copy of a node's data, but are missing from the
-//! running cluster.
+//! running cluster, and lists the usage that the running cluster has lost.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use tallykeep_cli::{ClusterLogs, Endpoints, Error, errln, exit, out, outln, write_error};
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, entry_id, parse_day, utc_day};
+use tallykeep_primitives::time::format_millis;
 use tallykeep_raft::Salvage;
-use tallykeep_storage::{Quarantine, SalvageReader};
+use tallykeep_storage::{Quarantine, SalvageReader, SalvagedState};
+
+use super::lost_usage::LostUsage;
+use super::restore;
 
 /// Number of entries that are compared with the cluster in one batch.
 const BATCH_ENTRIES: u64 = 4096;
@@ -26,6 +30,12 @@ pub struct Args {
     dir: PathBuf,
     /// The directory to create. It receives one file for each log with missing entries.
     output: PathBuf,
+    /// What the running cluster started from: the backup that was restored, or the copy of the data directory that was
+    /// made before `recover`.
+    ///
+    /// The usage that DIR has beyond it is written to `usage.csv`, by customer, limit and period.
+    #[arg(long, value_name = "PATH")]
+    starting_point: Option<PathBuf>,
     /// Also export entries that are older than the cluster's retention.
     #[arg(long)]
     keep_expired: bool,
@@ -55,9 +65,31 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let remains = SalvageReader::open(&args.dir, &mut lost).map_err(unreadable)?;
     let copy = Salvage::new(&remains, &mut lost).map_err(unreadable)?;
     let bindings = copy.bindings();
+    if let Ok(written_ms) = copy.last_write_ms() {
+        outln!("{} has the data up to {}.", args.dir.display(), format_millis(written_ms));
+    }
     let cluster = ClusterLogs::fetch(&args.endpoints).await?;
     let is_expired = cluster.fetch_expiry_predicate().await?;
+    let usage = match &args.starting_point {
+        Some(path) => {
+            let compared = compare_usage(&copy, path, &args.output, &mut lost).await;
+            Some(compared.map_err(|source| Error::File { path: path.clone(), source })?)
+        }
+        None => None,
+    };
     fs::create_dir(&args.output).map_err(write_error(&args.output))?;
+    if let Some(usage) = usage {
+        let path = args.output.join("usage.csv");
+        usage.write_csv(&copy, &path).map_err(write_error(&path))?;
+        outln!(
+            "{}: {} periods with lost usage or a lost statement\n  \
+             retried requests may be billed already: see docs/operations/disasters.md#recover-lost-changes",
+            path.display(),
+            usage.count()
+        );
+    } else {
+        outln!("Usage was not compared. After a restore or `recover`, add --starting-point.");
+    }
     let mut exported = 0;
     let mut expired = 0;
     for (log, number) in copy.audit_logs(&mut lost).iter().zip(1..) {
@@ -105,6 +137,25 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(exit::from_success(is_whole))
 }
 
+/// Compares the usage in `old` with that at `starting_point`, which is a data directory or a backup.
+async fn compare_usage(
+    old: &Salvage<'_>,
+    starting_point: &Path,
+    output: &Path,
+    on_loss: &mut dyn FnMut(String),
+) -> io::Result<LostUsage> {
+    if starting_point.join("state").is_dir() {
+        let remains = SalvageReader::open(starting_point, on_loss)?;
+        return LostUsage::compare(old, &Salvage::new(&remains, on_loss)?, on_loss);
+    }
+    let backup = restore::choose_backup(starting_point).await?;
+    outln!("The starting point is the backup {backup}.");
+    // The temporary directory of the system may be in memory, and too small for the state.
+    let files = tempfile::tempdir_in(std::path::absolute(output)?.with_file_name(""))?;
+    restore::extract(&backup, files.path()).await?;
+    LostUsage::compare(old, &Salvage::without_log(&SalvagedState::open(files.path())?), on_loss)
+}
+
 /// Prints a summary of `file`, and the command that loads the file into the log `object`. `fits_day` is true if every
 /// entry's timestamp falls on that log's day.
 fn print_load_command(
@@ -121,7 +172,9 @@ fn print_load_command(
     let title = object.title();
     out!("{path}: {} entries of the log {title} ", file.entries);
     if object.namespace == usage_log::NAMESPACE {
-        outln!("with usage statements\n  keep this file: only the nodes write to this log");
+        outln!(
+            "with statements, grants or other changes of accounts\n  keep this file: only the nodes write to this log"
+        );
         return;
     }
     let Some((binding, namespace)) = own.first() else {

@@ -1,5 +1,5 @@
-//! Keeps a node with untrusted data running without its stores, and reports the reason to clients (see
-//! `raft/recovery/corruption.rs`).
+//! Keeps a node running without its stores, and reports the reason to clients: its data is untrusted
+//! (`raft/recovery/corruption.rs`), or its cluster was replaced (`raft/recovery/survivor.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,17 +9,53 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
-use tallykeep_http::Telemetry;
+use tallykeep_api_types::FindingKind;
+use tallykeep_http::{OutOfService, Telemetry};
 use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_runtime::clock::SystemClock;
-use tallykeep_storage::Quarantine;
+use tallykeep_storage::{Quarantine, ReplacedMarker};
 use tallykeep_trace::Tracer;
 
-use super::{LoadedConfig, ServeError, addresses, connection_limits, listen, raft_settings};
+use super::{
+    LoadedConfig, ServeError, addresses, connection_limits, data_error, listen, raft_settings,
+};
 use crate::config::Settings;
 
-/// Retry interval for writing the quarantine marker.
+/// Interval between attempts to write a marker file, and between checks of whether an operator has removed one.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Marks the data directory as replaced by `successor`, and returns the error with which the node stops.
+pub(super) fn mark_replaced(settings: &Settings, successor: &str) -> ServeError {
+    let reason = format!(
+        "{successor} has taken over with `recover`, so this node no longer serves. Its data is kept for `tallykeep \
+         salvage` (docs/operations/disasters.md#the-old-site-returns)"
+    );
+    tracing::error!("{reason}");
+    match ReplacedMarker::new(&settings.data).write(&reason) {
+        Ok(()) => ServeError::Replaced(reason),
+        Err(error) => data_error(settings, error),
+    }
+}
+
+/// If the data directory is marked as replaced, rejects clients until an operator removes the marker. Returns false if
+/// `shutdown` resolves first.
+pub(super) async fn wait_while_replaced(
+    settings: &Settings,
+    shutdown: &mut BoxFuture<'static, ()>,
+) -> Result<bool, ServeError> {
+    let marker = ReplacedMarker::new(&settings.data);
+    let Some(reason) = marker.read() else { return Ok(true) };
+    tracing::warn!("{reason}");
+    let removal = async |_: &LoadedConfig| {
+        while marker.read().is_some() {
+            sleep(MARK_INTERVAL).await;
+        }
+        tracing::info!("the file REPLACED was removed: starting on the existing data");
+    };
+    let reason = Arc::new(move || reason.clone());
+    let cause = OutOfService { finding: FindingKind::NotReady, reason };
+    reject_clients_during(settings, cause, shutdown, removal).await
+}
 
 /// Logs a newly detected integrity fault, and writes the marker file that schedules the data for quarantine. A failed
 /// write is only logged.
@@ -47,7 +83,7 @@ pub(super) async fn persist_fault_marker(
             sleep(MARK_INTERVAL).await;
         }
     };
-    reject_clients_during(settings, fault, shutdown, marking).await
+    reject_clients_as_untrusted(settings, fault, shutdown, marking).await
 }
 
 /// If the data directory is marked for quarantine, waits until the data has been quarantined. Returns false if
@@ -62,21 +98,33 @@ pub(super) async fn wait_for_quarantine(
         let dial = checked.certificates.dialer(&addresses::load_cache(&settings.data).await);
         tallykeep_raft::quarantine_when_safe(&raft_settings(settings), dial, waiting).await;
     };
-    reject_clients_during(settings, &fault, shutdown, moving).await
+    reject_clients_as_untrusted(settings, &fault, shutdown, moving).await
 }
 
 /// Rejects client requests while `work` runs. `work` publishes a status message, which is included in the error
 /// responses. Returns false if `shutdown` resolves first.
-async fn reject_clients_during(
+async fn reject_clients_as_untrusted(
     settings: &Settings,
     fault: &IntegrityFault,
     shutdown: &mut BoxFuture<'static, ()>,
     work: impl AsyncFnOnce(&watch::Sender<String>, &LoadedConfig),
 ) -> Result<bool, ServeError> {
-    let mut checked = LoadedConfig::load(settings)?;
     let (waiting, why) = watch::channel("asking the other nodes".to_owned());
     let found = fault.describe();
-    let why = Arc::new(move || format!("{found}; it waits to be rebuilt: {}", *why.borrow()));
+    let reason = Arc::new(move || format!("{found}; it waits to be rebuilt: {}", *why.borrow()));
+    let work = async |checked: &LoadedConfig| work(&waiting, checked).await;
+    let cause = OutOfService { finding: FindingKind::DataUntrusted, reason };
+    reject_clients_during(settings, cause, shutdown, work).await
+}
+
+/// Rejects client requests because of `cause` while `work` runs. Returns false if `shutdown` resolves first.
+async fn reject_clients_during(
+    settings: &Settings,
+    cause: OutOfService,
+    shutdown: &mut BoxFuture<'static, ()>,
+    work: impl AsyncFnOnce(&LoadedConfig),
+) -> Result<bool, ServeError> {
+    let mut checked = LoadedConfig::load(settings)?;
     let (stop, stopping) = oneshot::channel::<()>();
     let serving = tallykeep_http::serve_degraded(
         listen("clients", &addresses::load_cache(&settings.data).await, settings.http_address())
@@ -84,7 +132,7 @@ async fn reject_clients_during(
         checked.certificates.clients.clone(),
         connection_limits(settings),
         &checked.bindings,
-        why,
+        cause,
         Telemetry {
             tracer: Tracer::default(),
             slow_request: settings.telemetry.slow_request_threshold(),
@@ -100,7 +148,7 @@ async fn reject_clients_during(
     let working = async {
         let _stop = stop;
         tokio::select! {
-            () = work(&waiting, &checked) => true,
+            () = work(&checked) => true,
             () = shutdown => false,
         }
     };
