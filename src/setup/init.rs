@@ -12,6 +12,7 @@ use tallykeep_api_types::NewJoinToken;
 use tallykeep_api_types::cluster::backup::BackupManifest;
 use tallykeep_archive::Location;
 use tallykeep_cli::cluster::recovery_file::RecoveryFile;
+use tallykeep_cli::cluster::site_loss::SiteLoss;
 use tallykeep_cli::{Error, errln, out, outln, read_file};
 use tallykeep_raft::bounds::NODES_MAX;
 use tallykeep_storage::LogStorage;
@@ -208,8 +209,20 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
     } else {
         outln!("{}\n", storage_notice(&recovery_path));
     }
+    outln!("{}\n", assess_site_loss(&settings).await?);
     outln!("To connect an application, see `tallykeep tokens create --help`.");
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns what the loss of the new cluster's machines would lose. It has no standby yet.
+async fn assess_site_loss(settings: &Settings) -> Result<SiteLoss, Error> {
+    Ok(match settings.backup_scheduler().map_err(setting_error)? {
+        Some(backups) if backups.is_remote().await => {
+            let report = backups.status_report();
+            SiteLoss::BackupInterval { url: report.url, interval_ms: report.interval_ms }
+        }
+        _ => SiteLoss::Everything,
+    })
 }
 
 /// Writes the secrets, the data directory and the configuration.

@@ -30,6 +30,9 @@ pub struct Join {
     /// environment variable.
     #[arg(env = "TALLYKEEP_JOIN_TOKEN", hide_env_values = true)]
     token: String,
+    /// Join as a standby, which replicates everything and never votes. See docs/operations/disasters.md.
+    #[arg(long)]
+    standby: bool,
     /// How long to wait until the node has caught up.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = tallykeep_cli::parse_duration)]
     timeout: Duration,
@@ -71,8 +74,13 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     let resumed = earlier.as_ref().zip(machine.read_resume_note()?);
     let assignment = resumed.map(|(own, incarnation)| NodeAssignment { id: own.id, incarnation });
     let secret = machine.create_marker()?;
-    let request =
-        JoinRequest { secret, assignment, http: own.http.clone(), peer: own.peer.clone() };
+    let request = JoinRequest {
+        secret,
+        assignment,
+        http: own.http.clone(),
+        peer: own.peer.clone(),
+        standby: args.standby,
+    };
     let JoinResponse { assignment, members, settings, files } =
         match cluster.request_admission(&request).await {
             Err(error @ Error::Rejected(_)) => {
@@ -105,7 +113,8 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
         errln!("The join is not finished. You can run this command again, with this token or a new one.");
     })?;
     machine.finish()?;
-    out!("This machine is node {id} of the cluster {}.\n\n{table}", settings.cluster);
+    let role = if args.standby { ", as a standby" } else { "" };
+    out!("This machine is node {id} of the cluster {}{role}.\n\n{table}", settings.cluster);
     Ok(ExitCode::SUCCESS)
 }
 

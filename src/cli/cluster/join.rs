@@ -64,7 +64,8 @@ impl SetupClient {
         self.post(&["admin", "join"], join).await.map_err(|error| to_join_error(&error))
     }
 
-    /// Waits up to `timeout` until the new node is promoted to voter. Returns a table of the members.
+    /// Waits up to `timeout` until the new node is a voter, or a standby that has caught up. Returns a table of the
+    /// members.
     ///
     /// # Errors
     /// If the cluster rejects the request, or does not respond.

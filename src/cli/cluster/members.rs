@@ -59,7 +59,13 @@ enum Command {
     ///
     /// Start the new node first, with an empty data directory. Its configuration must list the new node and at least
     /// one node of the cluster.
-    Add(NewNode),
+    Add {
+        #[command(flatten)]
+        new: NewNode,
+        /// Add the node as a standby, which never votes. The command then does not wait until it has caught up.
+        #[arg(long, conflicts_with = "timeout")]
+        standby: bool,
+    },
     /// Remove a node. Afterwards, stop it and delete its data.
     Remove {
         /// The id of the node to remove.
@@ -128,8 +134,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 NewJoinToken { replaces: *replace, ttl_ms: expires_in.map(|duration| duration.0) };
             SetupClient(client).create_join_command(&request).await? + "\n"
         }
-        Command::Add(new) => {
-            add_learner(&client, new).await?;
+        Command::Add { new, standby: true } => add_learner(&client, new, true).await?,
+        Command::Add { new, standby: false } => {
+            add_learner(&client, new, false).await?;
             promote(&client, new, None).await?
         }
         Command::Remove { id, unsafe_without_quorum } => {
@@ -137,7 +144,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             send_change(&client, &remove).await.map_err(to_command_error)?
         }
         Command::Replace { old, new } => {
-            add_learner(&client, new).await?;
+            add_learner(&client, new, false).await?;
             promote(&client, new, Some(*old)).await?
         }
         Command::Endorse { recovery_file, single_node } => {
@@ -167,13 +174,14 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Adds a node as a learner. Retries while the node is unreachable, because it may have just been started.
-async fn add_learner(client: &Client, new: &NewNode) -> Result<(), Error> {
+/// Adds a node without a vote, and returns a table of the members. Retries while the node is unreachable, because it may
+/// have just been started.
+async fn add_learner(client: &Client, new: &NewNode, standby: bool) -> Result<String, Error> {
     let NewNode { id, http, peer, .. } = new;
-    let add = Change::Add { id: *id, http: http.clone(), peer: peer.clone() };
-    apply_with_retry(client, &add, Code::NodeUnreachable, COMMAND_TIMEOUT).await?;
+    let add = Change::Add { id: *id, http: http.clone(), peer: peer.clone(), standby };
+    let table = apply_with_retry(client, &add, Code::NodeUnreachable, COMMAND_TIMEOUT).await?;
     errln!("node {id} was added and is catching up");
-    Ok(())
+    Ok(table)
 }
 
 /// Promotes a node to voter as soon as it has caught up, in place of node `old` if one is given.
@@ -283,6 +291,10 @@ pub(crate) fn format_members(members: &[Member]) -> String {
 }
 
 fn format_member_row(member: &Member) -> [String; 4] {
-    let vote = if member.voter { "yes" } else { "no" };
+    let vote = match member {
+        Member { voter: true, .. } => "yes",
+        Member { standby: true, .. } => "standby",
+        _ => "no",
+    };
     [member.id.to_string(), vote.into(), member.http.clone(), member.peer.clone()]
 }

@@ -13,6 +13,7 @@ use tallykeep_tls::TlsRejection;
 
 use super::probe::{self, Failure, Probe};
 use super::report::{Finding, Report, Row, format_nodes};
+use crate::cluster::site_loss::SiteLoss;
 
 /// Maximum tolerated offset between this machine's clock and the nodes' clocks, in ms, including response latency.
 const OWN_CLOCK_OFFSET_MS_MAX: u64 = 60 * 1000;
@@ -61,7 +62,24 @@ pub(super) fn diagnose(probes: &[Probe], context: Context) -> Report {
     findings.sort_by_key(|finding| Reverse(finding.severity));
     let rows =
         members.iter().map(MemberState::to_row).chain(strangers.into_iter().map(non_member_row));
-    Report { nodes: rows.collect(), findings, can_lose_node, summary }
+    let site_loss =
+        (!members.is_empty()).then(|| assess_site_loss(&members, context.now_ms).to_string());
+    Report { nodes: rows.collect(), findings, can_lose_node, summary, site_loss }
+}
+
+/// Returns what the loss of all voters would lose, given the newest copy that is known to be on another machine.
+fn assess_site_loss(members: &[MemberState<'_>], now_ms: u64) -> SiteLoss {
+    let standbys = members.iter().filter_map(|state| {
+        let lag_ms = state.lag_ms?;
+        Some((lag_ms, SiteLoss::StandbyLag { node: state.member.id, lag_ms }))
+    });
+    let backups = members.iter().filter_map(|state| {
+        let backups = state.cluster()?.backups.as_ref().filter(|backups| backups.remote)?;
+        let age_ms = now_ms.saturating_sub(backups.newest_time?);
+        Some((age_ms, SiteLoss::SinceBackup { url: backups.url.clone(), age_ms }))
+    });
+    let newest = standbys.chain(backups).min_by_key(|(lost_ms, _)| *lost_ms);
+    newest.map_or(SiteLoss::Everything, |(_, loss)| loss)
 }
 
 /// The available information about one cluster member.
@@ -71,6 +89,8 @@ struct MemberState<'a> {
     probe: Option<&'a Probe>,
     /// The member's status, as reported by itself or else by a peer. `None` if the member is unreachable.
     status: Option<&'a Node>,
+    /// For a standby, the greatest lag that any node has reported, in ms.
+    lag_ms: Option<u64>,
 }
 
 impl<'a> MemberState<'a> {
@@ -79,7 +99,9 @@ impl<'a> MemberState<'a> {
         let probe = own.min_by_key(|probe| probe.cluster.is_err());
         let views = probe.into_iter().chain(probes).filter_map(Probe::cluster_view);
         let mut statuses = views.filter_map(|view| find_node(view, member.id));
-        Self { member, probe, status: statuses.find(|node| node.role != Role::Unreachable) }
+        let lag_ms = statuses.clone().filter_map(|node| node.lag_ms).max();
+        let status = statuses.find(|node| node.role != Role::Unreachable);
+        Self { member, probe, status, lag_ms }
     }
 
     fn cluster(&self) -> Option<&'a Cluster> {
@@ -124,6 +146,7 @@ impl<'a> MemberState<'a> {
             applied: self.status.and_then(|status| status.applied),
             disk: self.status.and_then(|status| status.disk),
             ready: Some(self.is_ready()),
+            lag_ms: self.lag_ms,
         }
     }
 }
@@ -140,6 +163,7 @@ fn non_member_row(probe: &Probe) -> Row {
         term: probe.cluster_view().map(|view| view.term),
         applied: probe.cluster_view().map(|view| view.state_hash.applied),
         disk: None,
+        lag_ms: None,
         ready: match probe.ready {
             Ok(()) => Some(true),
             Err(Failure::NoResponse(_) | Failure::Unavailable(_)) => Some(false),
@@ -256,6 +280,13 @@ fn check_availability(
     let Member { id, peer, .. } = state.member;
     let node = Subject::Node(*id);
     let failure = state.probe.and_then(Probe::failure);
+    if state.member.standby {
+        // No request depends on a standby, and the nodes report it if it is absent or lags.
+        if let Some(failure) = failure.filter(|it| state.status.is_some() || !it.is_unreachable()) {
+            add_probe_failure(findings, Warning, node, failure, context);
+        }
+        return;
+    }
     if state.status.is_none()
         && matches!(failure, None | Some(Failure::NoResponse(_) | Failure::Withheld))
     {

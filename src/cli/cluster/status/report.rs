@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use tallykeep_api_types::{Disk, FindingKind, Role, Severity};
 
+use crate::cluster::site_loss::format_lag;
 use crate::terminal::{format_optional, format_table, sanitize};
 
 /// The state of a cluster.
@@ -20,10 +21,13 @@ pub(super) struct Report {
     pub(super) can_lose_node: Option<bool>,
     /// A sentence that states whether the cluster can lose a node, and why.
     pub(super) summary: String,
+    /// A sentence that states what the loss of all voters would lose. `None` if no node has returned the member list.
+    pub(super) site_loss: Option<String>,
 }
 
 /// One node's row in the status table. `None` means unknown.
 #[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct Row {
     pub(super) endpoint: String,
     pub(super) id: Option<u64>,
@@ -32,6 +36,8 @@ pub(super) struct Row {
     pub(super) applied: Option<u64>,
     pub(super) disk: Option<Disk>,
     pub(super) ready: Option<bool>,
+    /// For a standby, the age of the oldest write that it lacks, in ms.
+    pub(super) lag_ms: Option<u64>,
 }
 
 /// Something that an operator should act on.
@@ -63,7 +69,12 @@ impl Display for Report {
             [
                 row.endpoint.clone(),
                 format_optional(row.id),
-                format_optional(row.role.map(Role::name)),
+                match (row.role, row.lag_ms) {
+                    (Some(role), Some(lag_ms)) => {
+                        format!("{}, lag {}", role.name(), format_lag(lag_ms))
+                    }
+                    (role, _) => format_optional(role.map(Role::name)),
+                },
                 format_optional(row.term),
                 format_optional(row.applied),
                 format_optional(row.disk.map(Disk::name)),
@@ -73,6 +84,9 @@ impl Display for Report {
         writeln!(f, "{}", format_table(heading, rows))?;
         for finding in &self.findings {
             writeln!(f, "{}", sanitize(&finding.to_string()))?;
+        }
+        if let Some(site_loss) = &self.site_loss {
+            writeln!(f, "{}", sanitize(site_loss))?;
         }
         writeln!(f, "{}", self.summary)
     }

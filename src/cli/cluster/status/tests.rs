@@ -83,12 +83,13 @@ fn stop(probes: &mut [Probe], id: usize, failure: Failure) {
 }
 
 /// Asserts that `status` exits with `code`. Below the table of nodes, it must print one line for
-/// each of `prefixes`, starting with that prefix.
+/// each of `prefixes`, starting with that prefix, besides the line on the loss of all voters.
 #[track_caller]
 fn assert_report(probes: &[Probe], code: u8, prefixes: &[&str]) {
     let report = diagnose(probes, CONTEXT);
     let text = report.to_string();
-    let lines: Vec<_> = text.split_once("\n\n").unwrap().1.lines().collect();
+    let lines = text.split_once("\n\n").unwrap().1.lines();
+    let lines: Vec<_> = lines.filter(|line| Some(*line) != report.site_loss.as_deref()).collect();
     assert_eq!(lines.len(), prefixes.len(), "{text}");
     assert!(lines.iter().zip(prefixes).all(|(line, it)| line.starts_with(it)), "{text}");
     assert_eq!(exit_code(probes, &report, false), code, "{text}");
@@ -106,6 +107,8 @@ fn status_of_a_healthy_cluster_prints_a_table_and_a_summary() {
          https://n2:7001  2     follower  3     40       ample  yes\n\
          https://n3:7001  3     follower  3     40       ample  yes\n\
          \n\
+         Losing the voters' machines would lose everything: no standby or remote backup is known to have a copy \
+         (docs/operations/disasters.md).\n\
          The cluster can lose a node.\n"
     );
     assert_report(
@@ -132,6 +135,36 @@ fn status_reports_reduced_redundancy_as_nodes_go_down() {
         "The cluster cannot lose a node: it has no healthy majority.",
     ];
     assert_report(&five, 1, &lines);
+}
+
+#[test]
+fn status_says_what_the_loss_of_the_voters_would_lose_given_the_newest_remote_copy() {
+    let loss = |probes: &[Probe]| {
+        let sentence = diagnose(probes, CONTEXT).site_loss.unwrap();
+        sentence.split_once("would lose ").unwrap().1.to_owned()
+    };
+    let set_lag = |probes: &mut [Probe], lag_ms| {
+        (1..=3).for_each(|observer| node_seen_by(probes, 4, observer).lag_ms = lag_ms);
+    };
+    let mut probes = healthy(4);
+    for observer in 1..=4 {
+        let member = &mut node_seen_by(&mut probes, 4, observer).member;
+        member.voter = false;
+        member.standby = true;
+    }
+    assert!(loss(&probes).starts_with("everything"), "the standby has no copy yet");
+    cluster(&mut probes, 2).backups.as_mut().unwrap().remote = true;
+    assert_eq!(loss(&probes), "2880 minutes: the time since the last backup in b.");
+    set_lag(&mut probes, Some(0));
+    assert_eq!(loss(&probes), "nothing: the standby, node 4, is up to date.");
+    set_lag(&mut probes, Some(81));
+    assert_eq!(loss(&probes), "0.1 s: the lag of the standby, node 4.");
+
+    // An absent standby is no critical finding, and a newer backup takes its place.
+    stop(&mut probes, 4, refused());
+    assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);
+    set_lag(&mut probes, Some(3 * DAY_MS));
+    assert!(loss(&probes).starts_with("2880 minutes"));
 }
 
 #[test]
