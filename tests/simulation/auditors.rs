@@ -83,6 +83,13 @@ pub struct Secret {
     is_named: bool,
 }
 
+impl Secret {
+    /// Returns the unique text that the entry contains.
+    pub fn text(self) -> String {
+        text(self.number)
+    }
+}
+
 fn text(number: u64) -> String {
     format!("<secret {number}>")
 }

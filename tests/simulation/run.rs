@@ -14,11 +14,12 @@ use tokio::time::sleep;
 use tallykeep_runtime::metrics::metrics;
 
 use crate::customers::BillingClients;
-use crate::environment::host::{Host, NODES, SPARES};
+use crate::environment::host::{Host, STANDBY};
 use crate::environment::network::Network;
 use crate::environment::world::{Violation, World, lock};
 use crate::environment::{entropy, outside, witness};
 use crate::faults::Faults;
+use crate::faults::membership::Steps;
 use crate::faults::planted::Planted;
 use crate::faults::{lasting, membership};
 use crate::history::Response;
@@ -152,12 +153,17 @@ async fn simulate(seed: u64, planted: Planted, dir: PathBuf) -> RunResult {
 async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     let violates = |invariant| move |details| (invariant, details);
     let network = Network::new(world.clone());
-    let hosts = (1..=NODES + SPARES).map(|id| Host::new(id, world.clone(), network.clone()));
+    let hosts = (1..=STANDBY).map(|id| Host::new(id, world.clone(), network.clone()));
     let hosts: Arc<Vec<Host>> = Arc::new(hosts.collect());
     for host in &*hosts {
         host.start().await;
     }
     liveness::wait_for_service(world, &hosts).await.map_err(violates("a cluster starts"))?;
+    if world.plan.has_standby {
+        let mut steps = Steps { world, hosts: hosts.clone(), rng: &mut world.fork_rng() };
+        steps.add_learner(hosts.len() - 1).await;
+        liveness::wait_for_service(world, &hosts).await.map_err(violates("a standby joins"))?;
+    }
 
     let mut billing_clients = BillingClients::start(world, &hosts).await;
     let stop = Arc::new(AtomicBool::new(false));

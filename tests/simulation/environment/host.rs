@@ -35,6 +35,8 @@ use crate::invariants::{clocks, leaders, settings};
 pub const NODES: u64 = 3;
 /// Number of spare machines that may join the cluster later.
 pub const SPARES: u64 = 2;
+/// The id of the standby, in the runs that have one.
+pub const STANDBY: u64 = NODES + SPARES + 1;
 /// The offset between a cloned machine's network id and its node id. It gives the clone its own network address.
 const CLONE_OFFSET: u64 = 100;
 const CLUSTER: &str = "simulation";
@@ -136,7 +138,7 @@ impl Host {
 
     /// Writes the current addresses of all nodes into this machine's configuration.
     pub fn reconfigure(&self) {
-        let listed = (1..=NODES + SPARES).map(|id| (id, self.network.moves(id)));
+        let listed = (1..=STANDBY).map(|id| (id, self.network.moves(id)));
         *lock(&self.listed) = listed.collect();
     }
 
@@ -167,7 +169,8 @@ impl Host {
         }
     }
 
-    /// Whether the process has detected a newer process with the same node id. A real server exits in that case.
+    /// Whether the process has detected a newer process with the same node id, or a successor of its cluster. A real
+    /// server stops serving in these cases.
     pub fn is_superseded(&self) -> bool {
         self.process().is_some_and(|process| process.lifecycle.is_superseded())
     }
@@ -435,14 +438,18 @@ async fn watch_for_divergence(world: Arc<World>, node: Node) {
     }
 }
 
-/// Records a violation if the node stops unexpectedly. A node may stop by itself only if its data is corrupt, or if a
-/// cloned machine has taken over its node id.
+/// Records a violation if the node stops unexpectedly. A node may stop by itself only if its data is corrupt, if a
+/// cloned machine has taken over its node id, or if `recover` has replaced its cluster.
 async fn watch_for_exit(world: Arc<World>, node: Node, lifecycle: Arc<Lifecycle>) {
     tokio::select! {
         biased;
         ended = node.join_cluster() => match ended {
-            Ok(JoinExit { why, .. }) if world.faults().contains_key("cloned machine") => {
+            Ok(JoinExit::Outdated(why) | JoinExit::Superseded(why)) if world.faults().contains_key("cloned machine") => {
                 world.record_fault("superseded", format_args!("node {}: {why}", node.id()));
+                lifecycle.supersede();
+            }
+            Ok(JoinExit::Replaced(successor)) if world.faults().contains_key("recovery") => {
+                world.record_fault("replaced", format_args!("node {}, by {successor}", node.id()));
                 lifecycle.supersede();
             }
             other => world.violate("a node stays in its cluster", format!("node {}: {other:?}", node.id())),

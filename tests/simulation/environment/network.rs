@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use tallykeep_peer::{Accept, Caller, Connection, Dial, Lookup};
 
+use crate::environment::host::STANDBY;
 use crate::environment::lifecycle::Lifecycle;
 use crate::environment::pipe::{Pipe, Socket};
 use crate::environment::world::{World, lock};
@@ -37,6 +38,9 @@ pub type PipeId = (u64, bool);
 pub const SMALL_MTU_BYTES: usize = 1_400;
 /// An MTU that lets status requests through, but drops packets that carry large entries.
 pub const LARGE_MTU_BYTES: usize = 1_900;
+
+/// The default one-way latency between the standby and the other nodes.
+const STANDBY_DISTANCE: Duration = Duration::from_millis(40);
 
 /// What a firewall does with connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +77,8 @@ pub(crate) struct NetworkState {
     distance: Duration,
     /// Latencies of directed links, which override `distance`.
     latencies: BTreeMap<(u64, u64), Duration>,
+    /// For each directed link with a limit, its bytes per second, and when it will have sent everything in its queue.
+    bandwidths: BTreeMap<(u64, u64), (u64, Instant)>,
     /// Maximum additional random delay on directed links, in ms.
     slow_ms: BTreeMap<(u64, u64), u64>,
 }
@@ -85,8 +91,21 @@ impl NetworkState {
         self.latency(from, to) + Duration::from_millis(jitter_ms + self.rng.random_range(0..=slow))
     }
 
+    /// Queues the first packet of `bytes` on a link. Returns the packet's size, and how long it takes until it is sent.
+    /// All connections share the queue, which has no bound, like that of a router with large buffers.
+    pub(crate) fn enqueue(&mut self, from: u64, to: u64, bytes: usize) -> (usize, Duration) {
+        let Some((bytes_per_s, idle_at)) = self.bandwidths.get_mut(&(from, to)) else {
+            return (bytes, Duration::ZERO);
+        };
+        let bytes = bytes.min(LARGE_MTU_BYTES);
+        let sending = Duration::from_micros(1_000_000 * bytes as u64 / *bytes_per_s);
+        *idle_at = Instant::now().max(*idle_at) + sending;
+        (bytes, *idle_at - Instant::now())
+    }
+
     fn latency(&self, from: u64, to: u64) -> Duration {
-        self.latencies.get(&(from, to)).copied().unwrap_or(self.distance)
+        let usual = if from == STANDBY || to == STANDBY { STANDBY_DISTANCE } else { self.distance };
+        self.latencies.get(&(from, to)).copied().unwrap_or(usual)
     }
 
     fn is_unreachable(&self, from: u64, to: u64) -> bool {
@@ -177,6 +196,7 @@ impl Network {
             mtu_bytes: BTreeMap::new(),
             distance: world.plan.distance,
             latencies: BTreeMap::new(),
+            bandwidths: BTreeMap::new(),
             cut: BTreeSet::new(),
             slow_ms: BTreeMap::new(),
         };
@@ -286,6 +306,11 @@ impl Network {
     pub fn set_round_trip(&self, one: u64, other: u64, round_trip: Duration) {
         let links = [(one, other), (other, one)].map(|link| (link, round_trip / 2));
         lock(&self.state).latencies.extend(links);
+    }
+
+    /// Limits the rate at which one node can send to another.
+    pub fn limit_bandwidth(&self, from: u64, to: u64, bytes_per_s: u64) {
+        lock(&self.state).bandwidths.insert((from, to), (bytes_per_s, Instant::now()));
     }
 
     /// Delays everything from one node to another by up to `ms`.

@@ -185,9 +185,12 @@ impl AsyncWrite for Socket {
             pipe.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
+        let (length, queued) = state.enqueue(from, to, bytes.len());
+        let bytes = &bytes[..length];
+        let pipe = state.pipes.get_mut(&self.writes).expect("it was found above");
         pipe.bytes += bytes.len();
         if !pipe.is_silent {
-            let at = pipe.last_at.into_iter().fold(Instant::now() + delay, Instant::max);
+            let at = pipe.last_at.into_iter().fold(Instant::now() + queued + delay, Instant::max);
             pipe.last_at = Some(at);
             pipe.packets.push_back((at, bytes.to_vec()));
             pipe.reader.take().into_iter().for_each(Waker::wake);

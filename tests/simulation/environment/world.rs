@@ -77,6 +77,8 @@ pub struct Plan {
     pub node_with_retention: u64,
     /// The minimum one-way latency between two nodes.
     pub distance: Duration,
+    /// Whether the cluster has a standby at another site.
+    pub has_standby: bool,
     /// Whether the run also tests the signing, witnessing and erasure of audit logs.
     pub has_evidence: bool,
     /// The age at which audit entries move to the archive. `None` disables both archiving and expiry.
@@ -110,6 +112,7 @@ impl World {
             has_lasting_faults: rng.random(),
             node_with_retention: rng.random_range(1..=NODES),
             distance: Duration::from_millis(if seed % 3 == 2 { 5 } else { 0 }),
+            has_standby: seed % 5 >= 3,
             has_evidence: seed % 4 == 2,
             retention_ms: (seed % 8 == 2).then(|| rng.random_range(3_000..=10_000)),
         };

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use tallykeep_raft::NodeAddress;
 
 use crate::environment::disk::DiskPart;
-use crate::environment::host::Host;
+use crate::environment::host::{Host, STANDBY};
 use crate::environment::network::Network;
 use crate::environment::world::World;
 use crate::faults::membership::Steps;
@@ -196,7 +196,10 @@ impl Operator {
             self.hosts[*position].release().await;
             let mut steps =
                 Steps { world: &self.world, hosts: self.hosts.clone(), rng: &mut self.rng };
-            steps.add_voter(*position, None).await;
+            match self.hosts[*position].id {
+                STANDBY => steps.add_learner(*position).await,
+                _ => steps.add_voter(*position, None).await,
+            };
         }
 
         let returning = &self.hosts[others[0]];

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tallykeep_api_types::Change;
 use tallykeep_raft::Leadership;
 
-use crate::environment::host::Host;
+use crate::environment::host::{Host, STANDBY};
 use crate::environment::world::World;
 use crate::invariants::liveness::RECOVERY_TIMEOUT;
 
@@ -74,6 +74,14 @@ impl Steps<'_> {
     /// Adds `hosts[position]` to the cluster and promotes it to a voter. Returns whether the cluster confirmed both
     /// steps.
     pub async fn add_voter(&mut self, position: usize, instead_of: Option<u64>) -> bool {
+        let id = self.hosts[position].id;
+        self.add_learner(position).await
+            && self.step(|_| Change::Promote { id, instead_of, force: false }).await
+    }
+
+    /// Adds `hosts[position]` to the cluster without a vote, and as a standby if its id is [`STANDBY`]. Returns whether
+    /// the cluster confirmed that.
+    pub async fn add_learner(&mut self, position: usize) -> bool {
         self.hosts[position].enlist();
         let (hosts, id) = (self.hosts.clone(), self.hosts[position].id);
         // Start the node in a separate task, so that the start completes even if this future is cancelled.
@@ -81,10 +89,13 @@ impl Steps<'_> {
             return false;
         }
         // Build the request for each attempt, because the node's address may change between attempts.
-        let add =
-            |hosts: &[Host]| Change::Add { id, http: Host::http(id), peer: hosts[position].peer() };
+        let add = |hosts: &[Host]| Change::Add {
+            id,
+            http: Host::http(id),
+            peer: hosts[position].peer(),
+            standby: id == STANDBY,
+        };
         self.step(add).await
-            && self.step(|_| Change::Promote { id, instead_of, force: false }).await
     }
 
     /// Sends one membership request to random nodes until one confirms it. Returns false if none does.

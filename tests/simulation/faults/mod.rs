@@ -288,9 +288,10 @@ impl Faults {
             return self.recover();
         }
         self.membership_changed = true;
-        let spares = [self.hosts.len() - 2, self.hosts.len() - 1];
-        let leaving = self.random_host();
-        let another = (leaving + 1) % (self.hosts.len() - 2);
+        let voters = NODES as usize;
+        let spares = [voters, voters + 1];
+        let leaving = self.rng.random_range(0..voters);
+        let another = (leaving + 1) % voters;
         let plan = match self.rng.random_range(0..3) {
             0 => Plan::GrowAndShrink { joining: spares, leaving: [leaving, another] },
             kind => Plan::Replace { leaving, joining: spares[0], is_dead: kind == 1 },

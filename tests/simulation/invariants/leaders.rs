@@ -1,10 +1,11 @@
-//! Invariant: no two nodes lead in the same Raft term.
+//! Invariant: no two nodes lead in the same Raft term, and a standby leads only after a takeover.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tallykeep_raft::{Leadership, Node};
 
+use crate::environment::host::STANDBY;
 use crate::environment::world::{World, lock};
 
 /// The leader of each Raft term.
@@ -34,6 +35,9 @@ pub async fn watch(world: Arc<World>, node: Node) {
         let leadership = node.leadership();
         if let Leadership::Local { term } = leadership {
             world.record_event(format_args!("node {} leads in term {term}", node.id()));
+            if node.id() == STANDBY && !world.faults().contains_key("recovery") {
+                world.violate("a standby never leads", format!("in term {term}"));
+            }
             let recorded = lock(&world.leaders).record(node.id(), term);
             if let Err(details) = recorded {
                 world.violate("no two leaders in a term", details);

@@ -357,7 +357,7 @@ fn retried_membership_change_is_acknowledged_only_when_complete() {
         let (id, peer) = (new.id, new.peer());
         leader
             .node
-            .change_membership(Change::Add { id, http: Host::http(id), peer })
+            .change_membership(Change::Add { id, http: Host::http(id), peer, standby: false })
             .await
             .expect("the learner is added");
         sleep(5 * SECOND).await;

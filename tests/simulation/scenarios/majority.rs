@@ -237,12 +237,18 @@ fn node_rejoins_after_all_other_members_were_replaced() {
                 let (id, instead_of) = (host.id, Some(old.id));
                 host.enlist();
                 host.start().await;
-                let add = Change::Add { id, http: Host::http(id), peer: host.peer() };
+                let add =
+                    Change::Add { id, http: Host::http(id), peer: host.peer(), standby: false };
                 node.change_membership(add).await.expect("the learner is added");
                 sleep(5 * SECOND).await;
                 let promote = Change::Promote { id, instead_of, force: false };
                 node.change_membership(promote).await.expect("the learner is promoted");
-                let again = Change::Add { id: old.id, http: Host::http(old.id), peer: old.peer() };
+                let again = Change::Add {
+                    id: old.id,
+                    http: Host::http(old.id),
+                    peer: old.peer(),
+                    standby: false,
+                };
                 let rejected = host
                     .process()
                     .expect("the node is running")

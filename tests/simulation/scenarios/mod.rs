@@ -5,4 +5,5 @@ mod evidence;
 pub mod health;
 mod histories;
 mod majority;
+mod standby;
 mod wrong_clocks;
