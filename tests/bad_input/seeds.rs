@@ -206,7 +206,7 @@ fn members() -> BTreeMap<u64, NodeAddress> {
 fn membership() -> wire::Membership {
     let mut voters = members();
     let learners = voters.split_off(&3);
-    wire::Membership { voters: vec![voters], learners }
+    wire::Membership { voters: vec![voters], learners, standbys: [3].into() }
 }
 
 fn stored_membership() -> wire::StoredMembership {
@@ -304,12 +304,16 @@ fn messages() -> Vec<Seed> {
     let member = Member {
         id: 4,
         voter: true,
+        standby: false,
         http: "127.0.0.1:7004".to_owned(),
         peer: "127.0.0.1:7104".to_owned(),
     };
     let changed = Ok::<_, ()>(MembersResponse { members: vec![member] });
     add("changed", reply(calls::CHANGE.kind()), encoded(&changed));
     let status = Status {
+        standbys: [3].into(),
+        standby_lags_ms: [(3, 80)].into(),
+        applied_ms: 1,
         id: 2,
         role: Role::Follower,
         leader: Some(1),

@@ -1,6 +1,7 @@
 //! Tests of operational tasks: installation, membership, backups, security and monitoring.
 
 pub mod backup;
+mod disasters;
 mod exchanges;
 mod formats;
 mod lifecycle;

@@ -218,6 +218,70 @@ async fn start_three_hosts() -> [Host; 3] {
     hosts
 }
 
+#[tokio::test]
+async fn a_machine_that_joins_as_a_standby_stays_one_and_comes_last_in_connection_strings() {
+    let (first, commands) = Host::first().await;
+    let [standby, second, third] = [(); 3].map(|()| Host::new());
+    let status = async || first.run_as_operator("status").succeeds().await;
+    assert!(status().await.contains("would lose everything"));
+    let printed = standby.start(&format!("{} --standby", commands[0])).succeeds().await;
+    assert!(
+        printed.contains("This machine is node 2 of the cluster tallykeep, as a standby."),
+        "{printed}"
+    );
+    second.start(&commands[1]).succeeds().await;
+
+    let as_standby = format!("{} --standby", first.join_command("--replace 3").await);
+    third.assert_rejected(&as_standby, "node 3, which is not a standby").await;
+    third.assert_rejected(&first.join_command("--replace 2").await, "add --standby").await;
+    third.start(&first.join_command("--replace 3").await).succeeds().await;
+    let members = first.api().get_json(1, "/admin/cluster").await["nodes"].take();
+    let roles =
+        members.as_array().unwrap().iter().map(|it| json!([it["id"], it["voter"], it["standby"]]));
+    assert_eq!(
+        roles.collect::<Value>(),
+        json!([[1, true, false], [2, false, true], [4, true, false]])
+    );
+
+    let url = first
+        .run_as_operator("tokens create app --scope check --connection-string")
+        .succeeds()
+        .await;
+    assert!(
+        url.contains(&format!("@{},{},{}?", first.http(), third.http(), standby.http())),
+        "{url}"
+    );
+    let check = first.api().request(Method::POST, 1, "/check").body(check_body("u", 9, 60_000));
+    let response = Response::fetch(check.header("tallykeep-discover", "1")).await.unwrap();
+    assert_eq!(response.header("tallykeep-standbys"), format!("https://{}", standby.http()));
+    wait_until("the standby is up to date", async || {
+        let status = status().await;
+        let is_current = status.contains("would lose nothing: the standby, node 2, is up to date");
+        if is_current && !status.contains("standby_behind") { Ok(()) } else { Err(status) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn init_says_what_the_loss_of_the_machines_would_lose() {
+    let host = Host::new();
+    let local = host.start("init --nodes 1").succeeds().await;
+    assert!(local.contains("Losing the voters' machines would lose everything"), "{local}");
+    let credentials =
+        ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, OsStr::new("none")));
+    let environment =
+        [&credentials[..], &[("AWS_ENDPOINT", OsStr::new("https://127.0.0.1:1"))]].concat();
+    let host = Host::new();
+    let remote = host
+        .start_with("127.0.0.1", "init --nodes 1 --backups s3://bucket/prod", &environment)
+        .succeeds()
+        .await;
+    assert!(
+        remote.contains("would lose up to 6h: the time since the last backup in s3://bucket/prod"),
+        "{remote}"
+    );
+}
+
 async fn wait_for_entry(host: &Host) {
     wait_until("the node has the entry", async || {
         let response = host.api().try_post(1, "/query", r#"{"action":"kept"}"#).await;
