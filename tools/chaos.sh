@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 #
-# Builds the program and runs tools/chaos, which injects faults into three nodes and checks all responses. See --help.
+# Builds the program and runs tools/chaos, which injects faults into a cluster and checks all responses. See --help.
 
 source "$(dirname "$0")/../scripts/lib.sh"
 

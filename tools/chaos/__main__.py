@@ -1,4 +1,4 @@
-"""Injects faults into three real nodes, and checks every response that the clients received.
+"""Injects faults into three real voters and a standby, and checks every response to the clients.
 
 Run this tool through tools/chaos.sh, which builds tallykeep first."""
 
@@ -13,7 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from faults import corruption, data_directory, disk, lasting, partition, process, settings
+from faults import corruption, data_directory, disk, lasting, partition, process, settings, standby
 from faults.base import Fault
 from harness import preload, results
 from harness.cluster import Cluster
@@ -25,7 +25,7 @@ from tallykeep_testing.run import execute, save, say
 
 FAULTS = {
     fault.name: fault
-    for module in (process, partition, lasting, disk, corruption, data_directory, settings)
+    for module in (process, partition, lasting, disk, corruption, data_directory, settings, standby)
     for fault in vars(module).values()
     if isinstance(fault, type) and issubclass(fault, Fault) and fault.name
 }
@@ -40,11 +40,12 @@ QUICK_FAULTS = (
 )
 
 DESCRIPTION = """\
-Starts three nodes, injects one fault after the other, and checks every response that clients got
-meanwhile. Without options: each fault once, about 15 minutes."""
+Starts three voters and a standby, injects one fault after the other, and checks every response that
+clients got meanwhile. Without options: each fault once, about 15 minutes."""
 EPILOG = """\
 Each node runs in a network namespace of its own, and a program forwards their packets, and loses,
-delays or blocks them. This needs root, or permission to create user namespaces, and /dev/net/tun.
+delays or blocks them. A round trip between the standby and a voter takes 80 ms.
+This needs root, or permission to create user namespaces, and /dev/net/tun.
 Without it the nodes run on loopback, and the table says which
 faults were skipped. Clock faults and slow disks need a C compiler. Namespaces, mounts and processes
 end with the run, however it ends.
@@ -57,7 +58,8 @@ every call and its time, that
   - each acknowledged entry is in the log once, in order, on all nodes, and no rejected one is;
   - each query saw the log as it was at one moment between its request and its response;
   - the hashes of the nodes' states are equal, and no node panicked;
-  - while a majority is healthy and connected, its nodes accept writes, and elections are rare.
+  - while a majority of the voters is healthy and connected, they accept writes, and elections are rare;
+  - the standby never leads or votes, and its faults cause no election, pause or failure at the voters.
 All nodes must recover by themselves, and a rolling restart must not fail a request.
 
 In the table, the longest pause is the longest time without a successful response to any client from any node,
@@ -168,8 +170,7 @@ async def _run(options, seed, machine_info, cluster, unavailable):
     rounds = Rounds(cluster, seed, QUICK if options.quick else Timing())
     failed = []
     try:
-        cluster.start()
-        await cluster.wait_ready()
+        await cluster.create()
         for name in _schedule(runnable, seed, options.minutes):
             await rounds.run(FAULTS[name])
         await rounds.recheck_logs()

@@ -9,6 +9,8 @@ from checkers.history import Outcome
 
 WRITE_PAUSE_S_MAX = 15.0
 TERMS_MAX = 12
+# A fault of the standby must not delay the voters at all. This only allows for a busy machine.
+UNDISTURBED_PAUSE_S_MAX = 2.0
 
 
 def is_write(call):
@@ -42,4 +44,17 @@ def violations(calls, healthy, began, ended, terms):
             )
     if healthy and terms > TERMS_MAX:
         problems.append(f"{terms} terms, although a majority was healthy")
+    return problems
+
+
+def interruptions(calls, began, ended, terms):
+    """Returns the violations during a fault of the standby. `calls` are those to the voters."""
+    problems = []
+    if reasons := {call.reason for call in calls if call.outcome is not Outcome.DONE}:
+        problems.append(f"calls to the voters failed with {sorted(reasons)}")
+    pause_s = longest_pause(filter(is_write, calls), began, ended)
+    if pause_s > UNDISTURBED_PAUSE_S_MAX:
+        problems.append(f"the voters accepted no write for {pause_s:.1f} s")
+    if terms:
+        problems.append(f"{terms} terms, although all voters were healthy")
     return problems

@@ -3,7 +3,7 @@
 import unittest
 
 from checkers.history import Call, Outcome
-from checkers.liveness import TERMS_MAX, violations
+from checkers.liveness import TERMS_MAX, interruptions, violations
 
 BEGAN, ENDED = 10, 40
 
@@ -42,3 +42,13 @@ class Liveness(unittest.TestCase):
 
     def test_checker_accepts_a_write_outage_if_no_majority_is_healthy(self):
         self.assertEqual(check_liveness([], terms=119, healthy=()), [])
+
+    def test_checker_detects_a_pause_a_failure_or_an_election_during_a_fault_of_the_standby(self):
+        steady = calls(1, range(50))
+        self.assertEqual(interruptions(steady, BEGAN, ENDED, 0), [])
+        for history, terms in (
+            (steady[:20] + steady[23:], 0),
+            (steady + calls(2, [20], outcome=Outcome.FAILED), 0),
+            (steady, 1),
+        ):
+            self.assertEqual(len(interruptions(history, BEGAN, ENDED, terms)), 1)

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from net.topology import NODES
+from net.topology import STANDBY, VOTERS
 from tallykeep_testing.run import say
 
 
@@ -27,8 +27,8 @@ class Fault:
     # The nodes that must accept writes between `inject` and `heal`, because they belong to a
     # healthy, connected majority.
     healthy = ()
-    # Which node `pick_victim` chooses: "leader", "follower" or "any". Leave this as None if the
-    # fault chooses its own nodes.
+    # Which node `pick_victim` chooses: "leader", "follower", "any" (voter) or "standby". Leave this
+    # as None if the fault chooses its own nodes.
     target = None
 
     def __init__(self, cluster, rng, result):
@@ -55,11 +55,13 @@ class Fault:
 
     # The following methods choose the nodes that a fault affects.
 
-    def shuffle_nodes(self):
-        return self.random.sample(NODES, len(NODES))
+    def shuffle_voters(self):
+        return self.random.sample(VOTERS, len(VOTERS))
 
     async def pick(self, role):
-        """Returns the leader, a random follower, or any node, as `role` specifies."""
+        """Returns the leader, a random follower, any voter or the standby, as `role` specifies."""
+        if role == "standby":
+            return STANDBY
         leader = await self.cluster.leader()
         # "any" picks the leader half of the time, because leader faults are the riskiest.
         if role == "leader" or (role == "any" and self.random.random() < 0.5):
@@ -72,12 +74,13 @@ class Fault:
             say(f"  the victim is {await self.describe(self.node)}")
 
     def others(self, victim):
-        return tuple(node for node in NODES if node != victim)
+        """Returns the voters other than `victim`."""
+        return tuple(node for node in VOTERS if node != victim)
 
     async def describe(self, node):
         """Formats a node with its role, for progress messages."""
         role = "leader" if await self.cluster.leader() == node else "follower"
-        return f"node {node} ({role})"
+        return f"node {node} ({'standby' if node == STANDBY else role})"
 
     def note(self, text):
         self.result.notes.append(text)
@@ -97,7 +100,7 @@ class NetworkFault(Fault):
 
 
 class IsolatingFault(NetworkFault):
-    """A fault that disrupts one node's connections. The other nodes must keep accepting writes."""
+    """A fault that disrupts one node's connections. The other voters must keep accepting writes."""
 
     target = "any"
 

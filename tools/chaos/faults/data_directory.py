@@ -1,6 +1,6 @@
 """Faults that give a node an incomplete, foreign or outdated data directory, or a new address.
 
-Several faults also kill the other two nodes, called `late` and `last`. `late` is killed first, so
+Several faults also kill the other two voters, called `late` and `last`. `late` is killed first, so
 it misses the newest writes. `last` has those writes, but is the last to restart. While `last` is
 down, the damaged node and `late` must not elect a leader, or acknowledged writes would be lost."""
 
@@ -9,7 +9,7 @@ import re
 import shutil
 
 from faults.base import Fault
-from net.topology import NODES
+from net.topology import NODES, STANDBY, VOTERS
 from tallykeep_testing import Failure
 from tallykeep_testing.run import say
 
@@ -18,10 +18,12 @@ POSITION_REPORT_S = 2.0
 
 
 async def fail_all(fault, late):
-    """Kills the node `late`, and a moment later all others."""
+    """Kills the node `late`, and a moment later the other voters.
+
+    The standby keeps running, because it must not help the remaining voters to form a majority."""
     fault.cluster.kill(late)
     await asyncio.sleep(fault.random.uniform(0.5, 1.5))
-    fault.cluster.kill()
+    fault.cluster.kill(*VOTERS)
 
 
 class LostPart(Fault):
@@ -30,7 +32,7 @@ class LostPart(Fault):
     duration_range_s = (0.5, 2.0)
 
     async def inject(self):
-        self.node, late, self.last = self.shuffle_nodes()
+        self.node, late, self.last = self.shuffle_voters()
         await fail_all(self, late)
         message = self.corrupt()
         self.cluster.start(late)
@@ -65,7 +67,7 @@ class OldDisk(Fault):
     duration_range_s = (0.5, 2.0)
 
     async def prepare(self):
-        self.node, self.late, self.last = self.shuffle_nodes()
+        self.node, self.late, self.last = self.shuffle_voters()
         await self.cluster.stop(self.node)
         self.old = self.cluster.copy_data(self.node)
         self.cluster.start(self.node)
@@ -84,7 +86,7 @@ class OldDisk(Fault):
 
 class OnlyHolderOff(Fault):
     name = "only-holder-off"
-    description = "an old copy of a directory, while the only other node with the newest entries is down: one history is served"
+    description = "an old copy of a directory, while the only other voter with the newest entries is down: one history is served"
     duration_range_s = (2.0, 4.0)
     loses_entries = True
     entries = 20
@@ -93,9 +95,9 @@ class OnlyHolderOff(Fault):
         """Forms a majority that lacks acknowledged entries.
 
         Entries are written to `self.node` and `self.holder` while `late` is down. Then
-        `self.holder` is stopped, and `self.node` is rolled back to an older copy of its data.
-        `late` never saw the entries, so it cannot detect the rollback."""
-        self.node, late, self.holder = self.shuffle_nodes()
+        `self.holder` and the standby are stopped, and `self.node` is rolled back to an older copy of
+        its data. `late` never saw the entries, so it cannot detect the rollback."""
+        self.node, late, self.holder = self.shuffle_voters()
         self.type = f"held-{self.random.getrandbits(32)}"
         await self.cluster.stop(late)
         await self.cluster.stop(self.node)
@@ -116,8 +118,10 @@ class OnlyHolderOff(Fault):
         say(f"  node {self.node} has an old copy of its directory, and node {self.holder} is down")
 
     async def heal(self):
-        self.cluster.start(self.holder)
+        self.cluster.start(self.holder, STANDBY)
         await self.cluster.wait_ready()
+        # The standby may also have had the entries, and has then rebuilt itself like the holder.
+        self.cluster.remove_quarantined(STANDBY)
         counts = {await self.cluster.count(node, self.type) for node in NODES}
         if len(counts) > 1:
             self.fail(f"ready nodes have different numbers of the entries: {counts}")
@@ -127,7 +131,7 @@ class OnlyHolderOff(Fault):
     async def _verify_salvage(self):
         """Verifies that `tallykeep salvage` can export the entries that the cluster lost.
 
-        Their only copy is in the old data that `self.holder` moved to its quarantine directory."""
+        The voters' only copy is in the old data that `self.holder` moved to its quarantine directory."""
         copies = self.cluster.quarantined(self.holder)
         if not copies:
             raise Failure(f"node {self.holder} has dropped the only copy of acknowledged entries")
@@ -171,14 +175,14 @@ class NewAddresses(NewAddress):
 
 class OldCluster(Fault):
     name = "old-cluster"
-    description = "one node is recovered as a single-node cluster, two new ones join it, and one of the old ones restarts"
+    description = "one node is recovered as a single-node cluster, the others join it anew, and one of the old ones restarts"
     loses_entries = True
     duration_range_s = (0.5, 2.0)
 
     async def inject(self):
         self.cluster.kill()
-        positions = {node: await self._log_position(node) for node in NODES}
-        survivor = max(NODES, key=positions.get)
+        positions = {node: await self._log_position(node) for node in VOTERS}
+        survivor = max(VOTERS, key=positions.get)
         others = self.others(survivor)
         say(f"  node {survivor} is recovered as a single-node cluster")
         await self.cluster.command(
@@ -188,7 +192,7 @@ class OldCluster(Fault):
         old = self.cluster.copy_data(stale_node)
         self.cluster.start(survivor)
         await self.cluster.wait_ready(survivor)
-        for node in others:
+        for node in (*others, STANDBY):
             self.cluster.wipe(node)
             self.cluster.start(node)
             await self.cluster.add(survivor, node)

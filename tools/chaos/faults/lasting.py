@@ -1,11 +1,11 @@
-"""Long network faults during which a majority of the nodes stays connected.
+"""Long network faults during which a majority of the voters stays connected.
 
 That majority must keep accepting writes. See checkers/liveness.py."""
 
 from checkers.liveness import WRITE_PAUSE_S_MAX
 from faults.base import IsolatingFault, NetworkFault
 from net import dns
-from net.topology import NODES
+from net.topology import NODES, VOTERS
 from tallykeep_testing.run import say
 
 # Each fault lasts longer than `WRITE_PAUSE_S_MAX`, so a cluster that stalls until the fault ends
@@ -42,8 +42,8 @@ class OneWay(NetworkFault):
     async def inject(self):
         pair = [await self.cluster.leader(), await self.pick("follower")]
         self.random.shuffle(pair)
-        # Only the third node must stay available. It can form a majority with either of the pair.
-        self.healthy = tuple(node for node in NODES if node not in pair)
+        # Only the third voter must stay available. It can form a majority with either of the pair.
+        self.healthy = tuple(node for node in VOTERS if node not in pair)
         say("  packets from node %d to node %d are lost" % tuple(pair))
         self.network.set([tuple(pair)], loss=1)
 
@@ -65,12 +65,12 @@ class LargePackets(RejectFollower):
 
 class RoundTrip(NetworkFault):
     name = "round-trip"
-    description = "100 ms of round trip between the nodes, which restart and must elect a leader"
+    description = "100 ms of round trip between the voters, which restart and must elect a leader"
     duration_range_s = LASTING_S
-    healthy = NODES
+    healthy = VOTERS
 
     async def inject(self):
-        self.network.set([(a, b) for a in NODES for b in NODES if a != b], delay_ms=50)
+        self.network.set([(a, b) for a in VOTERS for b in VOTERS if a != b], delay_ms=50)
         self.cluster.restart()
 
 

@@ -1,6 +1,7 @@
 """Network partitions, packet loss and delays.
 
-Clients can still reach a partitioned node, whose responses must remain correct."""
+Clients can still reach a partitioned node, whose responses must remain correct. A partitioned voter
+also still reaches the standby, which must not count towards its majority."""
 
 import asyncio
 from itertools import permutations, product

@@ -5,7 +5,7 @@ import signal
 
 from faults.base import Fault
 from harness.clients import CLIENTS
-from net.topology import NODES
+from net.topology import NODES, VOTERS
 from tallykeep_testing import Failure
 from tallykeep_testing.run import say
 
@@ -83,7 +83,7 @@ class RollingRestart(Fault):
     closed_connections_max = CLIENTS * len(NODES)
 
     async def inject(self):
-        for node in self.shuffle_nodes():
+        for node in self.random.sample(NODES, len(NODES)):
             say(f"  SIGTERM of node {node}")
             try:
                 await self.cluster.stop(node)
@@ -125,13 +125,13 @@ class ClockBehind(ClockAhead):
 class ClocksAhead(ClockAhead):
     name = "clocks-ahead"
     description = (
-        "the wall clocks of two or all nodes jump ahead by more than the retention, and back later"
+        "the wall clocks of two or all voters jump ahead by more than the retention, and back later"
     )
     duration_range_s = (5.0, 20.0)
-    healthy = NODES
+    healthy = VOTERS
     jump_s = 40 * 24 * HOUR_S
 
     async def inject(self):
-        self.nodes = self.random.sample(NODES, self.random.choice((2, 3)))
+        self.nodes = self.random.sample(VOTERS, self.random.choice((2, 3)))
         say(f"  the clocks of nodes {self.nodes} jump by 40 days")
         self._jump(self.jump_s)

@@ -3,7 +3,7 @@
 import time
 
 from faults.base import Fault
-from net.topology import NODES
+from net.topology import VOTERS
 from tallykeep_testing import Failure
 from tallykeep_testing.run import say
 
@@ -21,7 +21,7 @@ class OtherSettings(Fault):
         "the leader's configuration has a shorter retention and a tiny quota: neither may apply"
     )
     duration_range_s = (4.0, 8.0)
-    healthy = NODES
+    healthy = VOTERS
 
     async def prepare(self):
         self.node = await self.pick("follower")

@@ -13,7 +13,7 @@ import time
 from checkers import reservations
 from checkers.history import NOT_CONNECTED, UNCHANGED, Call, Limiter, Outcome
 from harness import wire
-from net.topology import NODES
+from net.topology import NODES, VOTERS
 from tallykeep_testing import Failure
 
 CLIENTS = 24
@@ -138,7 +138,7 @@ class Clients:
         problems, deadline = {}, time.monotonic() + reservations.EXPIRY_TIMEOUT_S
         with wire.Client(self.network) as client:
             for position, (key, bounds) in enumerate(reservations.expected(self.calls).items()):
-                node = NODES[position % len(NODES)]
+                node = VOTERS[position % len(VOTERS)]
                 body = {**reservations.body(key), "cost": 0}
                 while True:
                     call = await send_call(client, node, "check", key, "/check", body)
@@ -160,7 +160,7 @@ class Clients:
         The counts in the responses reveal whether earlier calls were lost or applied twice."""
         with wire.Client(self.network) as client:
             for position, (identifier, limiter) in enumerate(self.limiters.items()):
-                node = NODES[position % len(NODES)]
+                node = VOTERS[position % len(VOTERS)]
                 body = limiter.check_body(identifier)
                 call = await send_call(client, node, "check", identifier, "/check", body)
                 self.calls.append(call)

@@ -1,4 +1,4 @@
-"""Configures, runs and queries the three nodes."""
+"""Configures, runs and queries the three voters and the standby."""
 
 import asyncio
 import json
@@ -8,7 +8,7 @@ import signal
 import time
 
 from harness.wire import Client
-from net.topology import NODES
+from net.topology import NODES, STANDBY, VOTERS
 from tallykeep_testing import Failure
 from tallykeep_testing.ports import free_port
 from tallykeep_testing.processes import Servers, run_program
@@ -55,6 +55,14 @@ async def polling(timeout_s):
         yield
 
 
+def _is_standby_promoted(report):
+    return report["leader"] == STANDBY or any(
+        node["voter"] or node["role"] in ("leader", "candidate", "follower")
+        for node in report["nodes"]
+        if node["id"] == STANDBY
+    )
+
+
 class NodeLagging(Failure):
     """A node is ready, but does not catch up with the others."""
 
@@ -76,8 +84,19 @@ class Cluster(Servers):
         self.peer_ports = {node: free_port() for node in NODES}
         # The host name by which peers reach each node. The default is the node's IP address.
         self.hosts = {}
-        for node in NODES:
+
+    async def create(self):
+        """Founds the cluster with the voters, and then adds the standby."""
+        for node in VOTERS:
+            self.configure(node, members=VOTERS)
+        self.configure(STANDBY)
+        self.start()
+        await self.wait_ready(*VOTERS)
+        await self.add(VOTERS[0], STANDBY)
+        # The voters list the standby only now, because every listed node would have been a founder.
+        for node in VOTERS:
             self.configure(node)
+        await self.wait_ready()
 
     def endpoint(self, node):
         return f"http://{self._http(node)}"
@@ -91,13 +110,13 @@ class Cluster(Servers):
     def _peer(self, node):
         return f"{self.hosts.get(node) or self.network.http(node)[0]}:{self.peer_ports[node]}"
 
-    def configure(self, node, settings=SETTINGS):
+    def configure(self, node, settings=SETTINGS, members=NODES):
         """Writes a node's configuration file, which takes effect at its next start."""
         listening = f"{self.network.http(node)[0]}:{self.peer_ports[node]}"
         text = CONFIGURATION.format(
             id=node, data=self.data(node), http=self._http(node), peer=listening, settings=settings
         )
-        for member in NODES:
+        for member in members:
             text += MEMBER.format(id=member, http=self._http(member), peer=self._peer(member))
         self.config_file(node).write_text(text, encoding="utf-8")
 
@@ -180,7 +199,8 @@ class Cluster(Servers):
     async def add(self, member, node):
         """Adds `node` to the cluster that `member` belongs to."""
         address = ("--id", str(node), "--http", self._http(node), "--peer", self._peer(node))
-        await self.command("members", "add", *address, "--endpoint", self.endpoint(member))
+        role = ("--standby",) if node == STANDBY else ()
+        await self.command("members", "add", *address, *role, "--endpoint", self.endpoint(member))
 
     async def transfer_leadership(self, node):
         await self.command(
@@ -217,8 +237,9 @@ class Cluster(Servers):
         return max(report["term"] for report in reports)
 
     async def _reports(self):
-        running = filter(self.is_running, NODES)
-        return [report for node in running if (report := await self.report(node))]
+        # Ask all nodes at once, because each report waits for a round trip to the standby.
+        reports = await asyncio.gather(*map(self.report, filter(self.is_running, NODES)))
+        return [report for report in reports if report]
 
     async def wait_addresses(self):
         """Waits until all nodes know each other by their configured peer addresses."""
@@ -252,7 +273,11 @@ class Cluster(Servers):
         raise Failure(f"node {node} is not ready after {timeout_s} s{self.log_tail(node)}")
 
     async def report(self, node):
-        return await self.get(node, "/admin/cluster", 2.0)
+        """Returns a node's view of the cluster. Fails if the standby leads or votes in it."""
+        report = await self.get(node, "/admin/cluster", 2.0)
+        if report and _is_standby_promoted(report):
+            raise Failure(f"node {node} reports that the standby leads or votes: {report}")
+        return report
 
     async def leader(self):
         """Waits for a leader, and returns its id.
@@ -268,7 +293,7 @@ class Cluster(Servers):
     async def wait_replicated(self, *nodes):
         """Waits until `nodes` have applied every Raft entry that may have been acknowledged.
 
-        `nodes` must be a majority of the cluster."""
+        `nodes` must be a majority of the voters."""
         target_index = None
         async for _ in polling(READY_TIMEOUT_S):
             reports = [await self.report(node) for node in nodes]
@@ -295,8 +320,8 @@ class Cluster(Servers):
         last = max((n["lastLog"] or 0 for report in reports for n in report["nodes"]), default=0)
         lagging = dict.fromkeys(nodes or NODES)
         async for _ in polling(timeout_s):
-            for node in list(lagging):
-                report = await self.report(node)
+            reports = await asyncio.gather(*map(self.report, lagging))
+            for node, report in zip(list(lagging), reports, strict=True):
                 lagging[node] = report["stateHash"]["applied"] if report else None
                 if report and lagging[node] >= last:
                     del lagging[node]

@@ -15,7 +15,7 @@ from checkers.history import CLOSED, Outcome
 from checkers.usage import Customers
 from harness.clients import Clients
 from harness.cluster import NodeLagging
-from net.topology import NODES
+from net.topology import NODES, STANDBY
 from tallykeep_testing import Failure
 from tallykeep_testing.run import say
 
@@ -166,6 +166,9 @@ class Rounds:
         result.violations += liveness.violations(
             calls, fault.healthy, injected, healed, result.terms
         )
+        if fault.target == "standby":
+            voter_calls = [call for call in calls if call.node != STANDBY]
+            result.violations += liveness.interruptions(voter_calls, began, ended, result.terms)
         return calls, clients.limiters
 
     async def _wait_recovered(self, result):

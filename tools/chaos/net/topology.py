@@ -11,7 +11,11 @@ from net.switch import Switch
 from tallykeep_testing import Failure
 from tallykeep_testing.ports import free_port
 
-NODES = (1, 2, 3)
+VOTERS = (1, 2, 3)
+STANDBY = 4
+NODES = (*VOTERS, STANDBY)
+# The standby is at another site, so every packet between it and a voter takes this much longer.
+STANDBY_DELAY_MS = 40
 # The last byte of the clients' IP address. All clients run in this process.
 CLIENTS = 9
 ALL_HOSTS = (*NODES, CLIENTS)
@@ -62,12 +66,17 @@ class Namespaces:
         self._send_rules()
 
     def heal(self):
-        """Removes all rules, so that every packet is delivered."""
+        """Removes all rules, so that every packet is delivered. The standby remains distant."""
         self.rules = {}
         self._send_rules()
 
     def _send_rules(self):
-        rules = [[source, destination, rule] for (source, destination), rule in self.rules.items()]
+        by_pair = dict(self.rules)
+        for voter in VOTERS:
+            for pair in ((voter, STANDBY), (STANDBY, voter)):
+                rule = by_pair.get(pair, {})
+                by_pair[pair] = rule | {"delay_ms": rule.get("delay_ms", 0) + STANDBY_DELAY_MS}
+        rules = [[source, destination, rule] for (source, destination), rule in by_pair.items()]
         try:
             self.control.sendall(json.dumps(rules).encode() + b"\n")
             if self.control.recv(64) != b"done\n":
