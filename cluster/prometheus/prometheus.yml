@@ -23,6 +23,9 @@ scrape_configs:
     #   credentials_file: /etc/prometheus/tallykeep-token
     static_configs:
       - targets: ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]
+      # A standby needs this label, so that the rules do not count it as a voter:
+      # - targets: ["127.0.0.1:7004"]
+      #   labels: { standby: "true" }
 
 # To send alerts:
 # alerting:

@@ -5,6 +5,8 @@
 #
 # An `unless` clause suppresses a symptom while its cause has an alert. The rules are in one group, because Prometheus evaluates
 # a group in order, and later rules read the alert of the first.
+#
+# A standby's target has the label `standby="true"` (see prometheus.yml). Unlike a metric, the label exists while the node is down.
 
 groups:
   - name: tallykeep
@@ -13,9 +15,9 @@ groups:
 
       - alert: TallykeepQuorumLost
         expr: >-
-          count by (job) (up{job="tallykeep"} == 0
-          or on (job, instance) tallykeep_health_finding{job="tallykeep", finding="no_leader"} == 1)
-          >= count by (job) (up{job="tallykeep"}) / 2
+          count by (job) (up{job="tallykeep", standby!="true"} == 0
+          or on (job, instance) tallykeep_health_finding{job="tallykeep", standby!="true", finding="no_leader"} == 1)
+          >= count by (job) (up{job="tallykeep", standby!="true"}) / 2
         for: 30s
         labels: { severity: critical }
         annotations:
@@ -44,9 +46,10 @@ groups:
           runbook_url: docs/operations/alerts.md#tallykeepunstable
 
       - alert: TallykeepErrors
+        # A standby that is cut off fails every request, but clients then use the voters.
         expr: >-
-          sum by (job) (rate(tallykeep_http_requests_total{job="tallykeep", status=~"5.."}[5m]))
-          / sum by (job) (rate(tallykeep_http_requests_total{job="tallykeep"}[5m])) > 0.01
+          sum by (job) (rate(tallykeep_http_requests_total{job="tallykeep", standby!="true", status=~"5.."}[5m]))
+          / sum by (job) (rate(tallykeep_http_requests_total{job="tallykeep", standby!="true"}[5m])) > 0.01
           unless on (job) max_over_time(ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}[5m])
         for: 2m
         labels: { severity: critical }
@@ -127,10 +130,12 @@ groups:
           runbook_url: docs/operations/alerts.md#{{ $labels.finding }}
 
       - alert: TallykeepStalled
-        # Work that normally finishes, or succeeds on a retry, without an operator.
+        # Work that normally finishes, or succeeds on a retry, without an operator. A standby that is cut off may not reach
+        # the backups or the archive, and the voters report it if these really fail.
         expr: >-
           max by (job, finding, severity) (tallykeep_health_finding{job="tallykeep",
           finding=~"archive_fails|backup_old|backup_fails|alarms_late|erasure_pending|non_voter|keys_not_endorsed|settings_differ"}
+          unless tallykeep_health_finding{standby="true", finding=~"archive_fails|backup_old"}
           unless (tallykeep_health_finding{finding="backup_fails"}
           and on (job) ALERTS{finding="backup_old", alertstate="firing"})
           unless (tallykeep_health_finding{finding=~"backup_fails|alarms_late"}
@@ -142,16 +147,18 @@ groups:
       # The last two rules match all other findings, including those that a later release adds.
 
       - alert: TallykeepCritical
-        # A node that reports no_leader also reports not_ready.
+        # A node that reports no_leader also reports not_ready. If a standby is cut off, the voters report standby_behind.
         expr: >-
           max by (job, finding, severity) (tallykeep_health_finding{job="tallykeep", severity="critical",
           finding!~"no_leader|audit_differs|witness_conflict|archive_fails|backup_old"}
+          unless tallykeep_health_finding{standby="true", finding=~"peer_unreachable|not_ready"}
           unless (tallykeep_health_finding{finding="not_ready"}
           and on (job) ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"})
           unless (tallykeep_health_finding{finding="not_ready"}
           and on (job, instance) tallykeep_health_finding{finding=~"data_untrusted|disk_fails"} == 1)
           unless (tallykeep_health_finding{finding="peer_unreachable"}
-          and on (job) (up == 0 or tallykeep_health_finding{finding=~"not_ready|data_untrusted"} == 1))
+          and on (job) (up{standby!="true"} == 0
+          or tallykeep_health_finding{standby!="true", finding=~"not_ready|data_untrusted"} == 1))
           ) == 1
         for: 2m
         annotations: *finding

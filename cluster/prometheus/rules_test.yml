@@ -147,6 +147,90 @@ tests:
               summary: "The cluster reports peer_unreachable. Run `tallykeep status` for details."
               runbook_url: docs/operations/alerts.md#peer_unreachable
 
+  - name: the quorum is not lost while one voter and the standby are down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="tallykeep", instance="a"}', values: '0x40' }
+      - { series: 'up{job="tallykeep", instance="b"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="c"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="s", standby="true"}', values: '0x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="b", finding="peer_unreachable", severity="critical"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="b", finding="standby_behind", severity="warning"}', values: '1x40' }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="TallykeepNodeDown"}', value: 2 }
+          - { labels: '{alertname="TallykeepWarning", finding="standby_behind"}', value: 1 }
+
+  - name: the quorum is not lost while one voter is down and the standby is cut off
+    interval: 1m
+    input_series:
+      - { series: 'up{job="tallykeep", instance="a"}', values: '0x40' }
+      - { series: 'up{job="tallykeep", instance="b"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="c"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="s", standby="true"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="s", standby="true", finding="no_leader", severity="critical"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="s", standby="true", finding="peer_unreachable", severity="critical"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="b", finding="standby_behind", severity="warning"}', values: '1x40' }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="TallykeepNodeDown"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="standby_behind"}', value: 1 }
+
+  - name: the quorum is lost while two voters are down, although the standby runs
+    interval: 1m
+    input_series:
+      - { series: 'up{job="tallykeep", instance="a"}', values: '0x40' }
+      - { series: 'up{job="tallykeep", instance="b"}', values: '0x40' }
+      - { series: 'up{job="tallykeep", instance="c"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="s", standby="true"}', values: '1x40' }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="TallykeepQuorumLost"}', value: 1 }
+
+  - name: a standby that is cut off raises only a warning
+    interval: 1m
+    input_series:
+      - { series: 'up{job="tallykeep", instance="a"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="b"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="c"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="s", standby="true"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="s", standby="true", finding="no_leader", severity="critical"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="s", standby="true", finding="peer_unreachable", severity="critical"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="s", standby="true", finding="backup_old", severity="critical"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="s", standby="true", finding="archive_fails", severity="critical"}', values: '1x40' }
+      - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="s", standby="true", status="503", endpoint="/check"}', values: '0+100x40' }
+      - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="a", status="200", endpoint="/check"}', values: '0+1000x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="standby_behind", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="b", finding="standby_behind", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="c", finding="standby_behind", severity="warning"}', values: '1x40' }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="TallykeepWarning", finding="standby_behind"}', value: 1 }
+
+  - name: a standby that is down does not hide a broken link between voters
+    interval: 1m
+    input_series:
+      - { series: 'up{job="tallykeep", instance="a"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="b"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="c"}', values: '1x40' }
+      - { series: 'up{job="tallykeep", instance="s", standby="true"}', values: '0x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="peer_unreachable", severity="critical"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="b", finding="peer_unreachable", severity="critical"}', values: '1x40' }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="TallykeepCritical", finding="peer_unreachable"}', value: 1 }
+          - { labels: '{alertname="TallykeepNodeDown"}', value: 1 }
+
   - name: a node has corrupt data
     interval: 1m
     input_series:
@@ -207,6 +291,7 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="archive_fails", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="settings_differ", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="quota_near", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="ceiling_near", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="quota_reached", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="certificate_expires", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="certificate_expires_soon", severity="critical"}', values: '1x40' }
@@ -247,6 +332,7 @@ tests:
           - { labels: '{alertname="TallykeepWarning", finding="follower_behind"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="proposal_queue_full"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="quota_near"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="ceiling_near"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="signing_keys_missing"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="token_expires"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="outdated_node"}', value: 1 }
