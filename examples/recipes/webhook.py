@@ -4,8 +4,8 @@ Set WEBHOOK_SECRET, and set TALLYKEEP_URL to the output of this command:
 
     tallykeep tokens create webhook --scope read --binding tallykeep.usage --connection-string
 
-The receiver must verify the header `Signature`, which is the HMAC-SHA256 of the body in
-hexadecimal, and must ignore an event whose `id` it has already processed.
+The header `Signature` is the HMAC-SHA256 of the body in hexadecimal. webhook_receiver.py verifies
+it, and ignores repeated events.
 """
 
 import hmac

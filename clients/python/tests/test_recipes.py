@@ -10,16 +10,19 @@ import hmac
 import json
 import os
 import re
+import runpy
 import shlex
+import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -97,6 +100,19 @@ def expire(reservation: Any) -> None:
 def read_usage_log(cluster: InstalledCluster, cursor: str | None) -> FeedPage:
     with Client(cluster.url, timeout_s=30, log_binding="tallykeep.usage") as client:
         return client.read_feed(cursor=cursor)
+
+
+@contextmanager
+def run_forwarder(node: InstalledCluster, url: str, cursor: Path) -> Iterator[None]:
+    """Runs ``webhook.py``, which must not exit by itself."""
+    command = [sys.executable, str(RECIPES / "webhook.py"), url, str(cursor)]
+    settings = {"TALLYKEEP_URL": set_up(node, "webhook"), "WEBHOOK_SECRET": "secret"}
+    with subprocess.Popen(command, env=os.environ | settings) as process:
+        try:
+            yield
+            assert process.poll() is None
+        finally:
+            process.kill()
 
 
 def verify(account: str, password: str) -> bool:
@@ -393,17 +409,7 @@ def test_webhook_forwarder_delivers_every_usage_log_entry_despite_crashes_and_ht
         respond(reply)
 
     (receiver,) = nodes(receive)
-
-    @contextmanager
-    def forwarding() -> Iterator[None]:
-        command = [sys.executable, RECIPES / "webhook.py", f"{receiver.endpoint}/in?a=1", cursor]
-        settings = {"TALLYKEEP_URL": set_up(node, "webhook"), "WEBHOOK_SECRET": "secret"}
-        with subprocess.Popen(list(map(str, command)), env=os.environ | settings) as process:
-            try:
-                yield
-                assert process.poll() is None
-            finally:
-                process.kill()
+    forwarding = partial(run_forwarder, node, f"{receiver.endpoint}/in?a=1", cursor)
 
     def list_cents() -> list[int]:
         grants = [event["details"]["grant"] for event in accepted]
@@ -442,3 +448,84 @@ def test_webhook_forwarder_delivers_every_usage_log_entry_despite_crashes_and_ht
     for request in receiver.requests:
         assert (request.method, request.path) == ("POST", "/in?a=1")
         assert request.headers["signature"] == hmac.digest(b"secret", request.body, "sha256").hex()
+
+
+def test_webhook_receiver_processes_a_statement_once_although_a_restored_cluster_repeats_it(
+    nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    receive = runpy.run_path(str(RECIPES / "webhook_receiver.py"))["receive"]
+    backup, now_ms = tmp_path / "backup.tar", int(time.time()) * 1000
+    delivered: list[Any] = []
+    processed: list[Any] = []
+
+    def handle(body: bytes, signature: str) -> None:
+        with closing(sqlite3.connect(tmp_path / "received.db")) as database:
+            receive(database, b"secret", body, signature, processed.append)
+
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        handle(request.body, request.headers["signature"])
+        delivered.append(json.loads(request.body))
+        reply.send(200, b"")
+
+    def list_totals_of(events: list[Any], action: str) -> list[tuple[str, int]]:
+        chosen = [event for event in events if event["action"] == action]
+        return [(event["identifier"], event["details"]["total"]) for event in chosen]
+
+    def wait_for_distinct_ids(action: str, count: int) -> None:
+        wait_for(
+            f"{count} events of the action {action} are delivered",
+            lambda: len({event["id"] for event in delivered if event["action"] == action}) == count,
+        )
+
+    (receiver,) = nodes(respond)
+    # The test has its own cluster, because a restore would roll back the other tests' data.
+    with (
+        installed_cluster(1) as node,
+        Client(set_up(node, "month_end"), timeout_s=30) as client,
+        run_forwarder(node, f"{receiver.endpoint}/in", tmp_path / "cursor"),
+    ):
+
+        def charge(customer: str, tokens: int) -> None:
+            client.charge(customer, "staging", cost={"tokens": tokens}, time_ms=now_ms - 60_000)
+
+        def set_anchor(customer: str, time_ms: int) -> None:
+            period = {"anchorTime": time_ms}
+            client.change_terms(customer, "staging", billing_period=period, confirm=True)
+
+        def issue_statements() -> None:
+            # A new anchor ends the current billing period at once.
+            for customer in ("same", "other"):
+                set_anchor(customer, now_ms)
+
+        for customer in ("same", "other"):
+            set_anchor(customer, now_ms - DAY_S * 1000)
+            charge(customer, 100)
+        node.run("backup", backup)
+        charge("other", 30)
+        issue_statements()
+        wait_for_distinct_ids("statement", 2)
+
+        node.signal(1, signal.SIGKILL)
+        shutil.rmtree(node.folder / "1/lib/data")
+        node.run("restore", backup, "--successor", "--config", node.folder / "1/etc/node.toml")
+        node.start(1)
+        issue_statements()
+        wait_for_distinct_ids("statement", 4)
+        # These corrections have equal amounts, and concern the period of a processed statement.
+        for count in (1, 2):
+            charge("same", 5)
+            wait_for_distinct_ids("correction", count)
+
+    assert list_totals_of(processed, "statement") == [("same", 100), ("other", 130)]
+    assert list_totals_of(processed, "correction") == [("same", 5), ("same", 5)]
+    assert len({event["id"] for event in processed}) == len(processed)
+    (report,) = {record.getMessage() for record in caplog.records if record.levelname == "ERROR"}
+    assert re.search(
+        r'of other was issued again .* first {"total": 130.* now {"total": 100', report
+    )
+
+    forged = json.dumps(processed[-1] | {"id": "forged"}).encode()
+    for signature in (hmac.digest(b"guess", forged, "sha256").hex(), "", "é"):
+        with pytest.raises(PermissionError):
+            handle(forged, signature)
+    assert processed[-1]["id"] != "forged"
