@@ -53,13 +53,14 @@ function* listChanges({ report: before, error: earlierError }, { report: now, er
   const [wasUp, isUp] = [before, now].map(mapReachability);
   for (const [id, up] of isUp) {
     if (!wasUp.has(id)) yield ["ok", `Node ${id} was added`];
-    else if (wasUp.get(id) && !up) yield ["bad", `Node ${id} is unreachable`];
+    else if (wasUp.get(id) && !up) yield [isStandby(now, id) ? "warn" : "bad", `Node ${id} is unreachable`];
     else if (!wasUp.get(id) && up) yield ["ok", `Node ${id} is reachable again`];
   }
   for (const id of wasUp.keys()) if (!isUp.has(id)) yield ["warn", `Node ${id} was removed`];
 }
 
 const mapReachability = ({ nodes }) => new Map(nodes.map(({ id, role }) => [id, role !== "unreachable"]));
+const isStandby = ({ nodes }, id) => nodes.some((node) => node.id === id && node.standby);
 
 /** Renders this node's health findings, critical ones first, and updates them until `signal` is aborted. */
 export function healthFindings(signal) {

@@ -43,12 +43,14 @@ export function mount(container, _route, signal) {
 }
 
 function summaryTiles({ id, leader, term, nodes }, metrics) {
-  const reachable = nodes.filter((node) => node.role !== "unreachable").length;
+  // Standbys are counted separately, because the cluster serves without them.
+  const standbys = nodes.filter((node) => node.standby);
+  const others = nodes.filter((node) => !node.standby);
   const [build] = metrics?.findSamples("tallykeep_build_info") ?? [];
   const own = `On node ${id}`;
   return [
     tile("Leader", leader === null ? "None" : `Node ${leader}`, `Term ${term}`, leader === null && "bad"),
-    tile("Reachable nodes", `${reachable} of ${nodes.length}`),
+    tile("Reachable nodes", formatReachable(others), standbys.length > 0 && `Standbys: ${formatReachable(standbys)}`),
     tile("Free disk space", formatBytes(metrics?.sum("tallykeep_disk_free_bytes")), own),
     tile("Memory in use", formatBytes(metrics?.sum("process_resident_memory_bytes")), own),
     tile("Alarm executions", formatCount(metrics?.sum("tallykeep_alarm_ticks_total")), `Since node ${id} started`),
@@ -56,12 +58,16 @@ function summaryTiles({ id, leader, term, nodes }, metrics) {
   ];
 }
 
+function formatReachable(nodes) {
+  return `${nodes.filter((node) => node.role !== "unreachable").length} of ${nodes.length}`;
+}
+
 function nodeCard(node, report) {
   const isOwn = node.id === report.id;
   const isLost = node.role === "unreachable";
   const newest = Math.max(...report.nodes.map(({ lastLog }) => lastLog ?? 0));
   const lag = node.lastLog === null ? undefined : newest - node.lastLog;
-  const state = isLost ? "bad" : node.ready ? "ok" : "warn";
+  const state = isLost && !node.standby ? "bad" : node.ready ? "ok" : "warn";
   const healthy = isLost ? "unreachable" : node.ready ? "ready" : "not ready";
   const role = h("span", { class: "pill", "data-role": node.role }, node.role);
   return h(
@@ -70,14 +76,24 @@ function nodeCard(node, report) {
     h("h3", {}, `Node ${node.id}`, " ", role, isOwn && [" ", h("span", { class: "pill" }, "serves this page")]),
     factList([
       ["Health", h("span", { class: "state", "data-state": state }, healthy)],
-      ["Lag", lag === undefined ? NONE : lag === 0 ? "none" : lag === 1 ? "1 entry" : `${formatCount(lag)} entries`],
+      ["Lag", node.standby ? formatStandbyLag(node.lagMs) : formatEntryLag(lag)],
       ["Log / applied", isLost ? NONE : `${formatCount(node.lastLog)} / ${formatCount(node.applied)}`],
       ["Disk", DISK[node.disk] ?? NONE],
-      ["Voter", node.voter ? "yes" : "no"],
+      ["Voter", node.voter ? "yes" : node.standby ? "never (standby)" : "no"],
       ["HTTP address", isOwn ? h("bdi", {}, node.http) : h("a", { href: pageUrl(node) }, node.http)],
       ["Peer address", h("bdi", {}, node.peer)],
     ]),
   );
+}
+
+function formatEntryLag(entries) {
+  if (entries === undefined) return NONE;
+  return entries === 0 ? "none" : entries === 1 ? "1 entry" : `${formatCount(entries)} entries`;
+}
+
+function formatStandbyLag(lagMs) {
+  if (lagMs === null) return NONE;
+  return lagMs === 0 ? "none" : `${(Math.ceil(lagMs / 100) / 10).toFixed(1)} s`;
 }
 
 function changesTable(changes) {

@@ -3,9 +3,10 @@
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
 
+import { startCluster } from "../../../clients/js/test/support/cluster.js";
 import { waitFor } from "../../../clients/js/test/support/wait.js";
 import { openPage, saveScreenshot, startBrowser } from "./support/browser.js";
-import { startClusterWithData, createFileContext } from "./support/nodes.js";
+import { startClusterWithData, createFileContext, send } from "./support/nodes.js";
 
 const context = createFileContext();
 let cluster;
@@ -111,6 +112,26 @@ test("the cluster view keeps showing the last status if the node that serves the
   await cluster.waitReady(3);
   await page.locator(".health[data-state=ok]").waitFor();
   assert.equal(await page.locator("#trouble").textContent(), "");
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+test("the cluster view shows a standby's lag, and only warns while the standby is absent", async (t) => {
+  const own = await startCluster(t, 3);
+  const standby = await own.addStandby();
+  const page = await openPage(browser, own.endpoint(1), "#/cluster");
+  const card = page.locator(`.node[data-node="${standby}"]`);
+  await card.filter({ hasText: /standby.*Healthready.*Lagnone.*never \(standby\)/s }).waitFor();
+
+  await own.signal(standby, "SIGTERM");
+  assert.equal((await send(own.endpoint(1), "/log", { type: "payment", action: "captured" })).status, 200);
+  await card.filter({ hasText: /unreachable.*Lag\d+\.\d s/s }).waitFor();
+  await page.locator(".health[data-state=warn]", { hasText: `standby, node ${standby}, does not respond` }).waitFor();
+  await page.locator(".health[data-state=ok]").waitFor();
+  await page.locator(".tile", { hasText: "Reachable nodes3 of 3Standbys: 0 of 1" }).waitFor();
+  await page.locator(".state[data-state=warn]", { hasText: `Node ${standby} is unreachable` }).waitFor();
+  assert.equal(await page.locator("[data-state=bad]").count(), 0);
+  await saveScreenshot(page, "cluster-standby-stopped");
   assert.deepEqual(page.violations, []);
   await page.context().close();
 });

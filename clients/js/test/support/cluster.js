@@ -1,10 +1,12 @@
 /** Runs a cluster of real nodes without TLS or tokens. Each node is a process with its own data directory. */
 
+import { execFile } from "node:child_process";
 import { accessSync, constants, openSync, readFileSync } from "node:fs";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
 
 import { reservePorts } from "./ports.js";
 import { start, stop } from "./processes.js";
@@ -35,12 +37,10 @@ export async function startCluster(
     http: `127.0.0.1:${ports[index * 2]}`,
     peer: `127.0.0.1:${ports[index * 2 + 1]}`,
   }));
-  const tables = nodes.map(({ id, http, peer }) => `[[nodes]]\nid = ${id}\nhttp = "${http}"\npeer = "${peer}"\n`);
-  const cluster = new Cluster(directory, nodes);
+  const cluster = new Cluster(directory, nodes, { wrangler, settings });
   context.after(() => cluster.end());
   for (const { id } of nodes) {
-    const head = `cluster = "js"\nid = ${id}\ndata = "data${id}"\nwrangler = ${JSON.stringify(wrangler)}\n`;
-    await writeFile(cluster.file(id, "toml"), head + SMALL_LOG + tables.join("") + settings);
+    await cluster.configure(id);
     cluster.start(id);
   }
   await Promise.all(nodes.map(({ id }) => cluster.waitReady(id)));
@@ -50,11 +50,13 @@ export async function startCluster(
 class Cluster {
   #directory;
   #nodes;
+  #options;
   #processes = new Map();
 
-  constructor(directory, nodes) {
+  constructor(directory, nodes, options) {
     this.#directory = directory;
     this.#nodes = nodes;
+    this.#options = options;
   }
 
   /** The URLs of all nodes, in the order of their ids. */
@@ -68,6 +70,29 @@ class Cluster {
 
   file(id, extension) {
     return join(this.#directory, `node${id}.${extension}`);
+  }
+
+  /** Writes a node's configuration file. */
+  async configure(id) {
+    const { wrangler, settings } = this.#options;
+    const head = `cluster = "js"\nid = ${id}\ndata = "data${id}"\nwrangler = ${JSON.stringify(wrangler)}\n`;
+    const tables = this.#nodes.map(
+      ({ id, http, peer }) => `[[nodes]]\nid = ${id}\nhttp = "${http}"\npeer = "${peer}"\n`,
+    );
+    await writeFile(this.file(id, "toml"), head + SMALL_LOG + tables.join("") + settings);
+  }
+
+  /** Adds a standby, waits until it is ready, and returns its id. */
+  async addStandby() {
+    const id = this.#nodes.length + 1;
+    const [http, peer] = (await reservePorts(2)).map((port) => `127.0.0.1:${port}`);
+    this.#nodes.push({ id, http, peer });
+    await this.configure(id);
+    this.start(id);
+    const node = ["--id", String(id), "--http", http, "--peer", peer];
+    await promisify(execFile)(binary, ["members", "add", ...node, "--standby", "--endpoint", this.endpoint(1)]);
+    await this.waitReady(id);
+    return id;
   }
 
   start(id) {
