@@ -13,10 +13,13 @@ import uuid
 
 from tallykeep_testing import ROOT
 from tallykeep_testing.hosts import Host, create_switch, wait_until
+from tallykeep_testing.manual import find_command
 from tallykeep_testing.markdown import code_blocks
 
 PAGE = ROOT / "docs/operations/install.md"
-INSTALL, INIT, JOIN, USE, REPLACE, RESTORE, ENDORSE = code_blocks(PAGE.read_text(), "sh")
+INSTALL, INIT, JOIN, USE, REPLACE = code_blocks(PAGE.read_text(), "sh")
+RESTORE = find_command("operations/disasters.md#restore-a-backup", "init --restore")
+ENDORSE = find_command("operations/disasters.md#take-over", "members endorse")
 LIFETIME_S = 30
 # Shorten the certificate lifetime (normally a year) and the backup interval (normally six hours),
 # so that renewals and backups happen during the test.

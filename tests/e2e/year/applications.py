@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from manual import find_command
 from tallykeep_testing import ROOT, SEED
-from tallykeep_testing.hosts import TIMEOUT_S, wait_until
-from world import HERE, start_server
+from tallykeep_testing.hosts import TIMEOUT_S, start_server, wait_until
+from tallykeep_testing.manual import find_command
+from world import HERE
 
 CUSTOMERS = ("acme", "tiny")
 PAUSE_S = 0.2

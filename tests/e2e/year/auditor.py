@@ -7,8 +7,8 @@ import json
 import sys
 
 from applications import read_token
-from tallykeep_testing.hosts import wait_until
-from world import ARCHIVE, NAMES, is_listening, start_server
+from tallykeep_testing.hosts import is_listening, start_server, wait_until
+from world import ARCHIVE, NAMES
 
 
 class Witness:

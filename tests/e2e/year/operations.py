@@ -6,9 +6,9 @@ import re
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from manual import find_command
-from tallykeep_testing.hosts import wait_until
-from world import ARCHIVE, BACKUPS, HOME, NAMES, read_backup_time
+from tallykeep_testing.hosts import HOME, wait_until
+from tallykeep_testing.manual import find_command
+from world import ARCHIVE, BACKUPS, NAMES, read_backup_time
 
 CONFIG = "/etc/tallykeep/node.toml"
 # The time between scheduled backups. The default of six hours would slow down the test.
@@ -159,7 +159,7 @@ class Operator:
 
     def _attempt_restore(self, source):
         source = {"--restore backups": f"--restore {source}"}
-        command = find_command("operations/install.md", "init --restore", source)
+        command = find_command("operations/disasters.md#restore-a-backup", "init --restore", source)
         with self.bring_recovery_file():
             return self.machine.attempt(command)
 

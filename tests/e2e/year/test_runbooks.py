@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 
-from manual import find_command
 from tallykeep_testing.hosts import wait_until
+from tallykeep_testing.manual import find_command
 from world import NAMES, World
 from year import MONTHS, Year
 
@@ -29,8 +29,8 @@ def test_runbooks_rebuild_a_node_and_recover_from_majority_loss(year):
         operator.wait_for_clean_status()
         year.world.lose(*NAMES[1:])
         operator.wait_for_finding("quorum")
-        section = "recovery.md#a-majority-is-lost-for-good"
-        operator.follow(section, "data.copy")
+        section = "disasters.md#take-over"
+        operator.follow(section, "systemctl stop")
         operator.follow(section, "--unsafe-forget-others")
         for name in NAMES[1:]:
             output = operator.follow("members.md#add-or-replace-a-machine-with-join", "join-token")
@@ -49,7 +49,7 @@ def test_runbook_commands_for_inspection_and_backups_succeed(year):
     operator.follow("alerts.md", "objects list", {"--binding B": "--binding AUDIT_LOGGER"})
     operator.follow("members.md#transfer-leadership", "transfer-leader")
     operator.follow("backup.md#back-up", "restore --check")
-    operator.follow("backup.md#restore", "--from-ledger")
+    operator.follow("disasters.md#recover-lost-changes", "--from-ledger")
     operator.follow("retention.md#place-a-legal-hold", "legal-hold put")
     for words in ("members list", "clock show", "tokens list", "tallykeep settings"):
         operator.follow("alerts.md", words)

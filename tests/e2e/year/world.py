@@ -1,26 +1,17 @@
 """Simulates machines, DNS, a shared directory and a wall clock, and injects faults into them."""
 
-import contextlib
-import os
 import shutil
-import socket
 import ssl
 import time
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tallykeep_testing import BINARY, ROOT
 from tallykeep_testing.fakeclock import FakeClock
-from tallykeep_testing.hosts import Host, create_switch, sh, wait_until
+from tallykeep_testing.hosts import DISK_SIZE, HOME, SHARED, Network
 
 HERE = Path(__file__).parent
-# All hosts share this directory. The test runs in its own mount namespace, so the real /srv is not
-# affected.
-SHARED = Path("/srv")
 ARCHIVE, BACKUPS = SHARED / "archive", SHARED / "backups"
 NAMES = [f"tally{number}.example.com" for number in (1, 2, 3)]
-HOME = "/var/lib/tallykeep"
-DISK_SIZE = "16g"
 
 
 def read_incarnation(backup):
@@ -37,18 +28,6 @@ def list_backups():
     return sorted(complete, key=read_backup_time)
 
 
-def is_listening(host, port):
-    with socket.socket() as probe:
-        return probe.connect_ex((host.address, port)) == 0
-
-
-def start_server(host, command, port, log):
-    """Starts a server on `host`, waits until it listens, and returns its pid on that host."""
-    pid = host.run(f"PYTHONDONTWRITEBYTECODE=1 {command} &>>{log} & echo $!").strip()
-    wait_until(f"the server of {log} listens", lambda: is_listening(host, port))
-    return pid
-
-
 class Clock(FakeClock):
     """The fake wall clock that all hosts share. The test process itself uses the real clock."""
 
@@ -59,19 +38,12 @@ class Clock(FakeClock):
         return datetime.fromtimestamp(self.read_s(), UTC)
 
 
-class World(contextlib.ExitStack):
+class World(Network):
     def __init__(self, start):
         super().__init__()
-        assert os.getpid() == 1, "run this by scripts/suite.sh, which isolates it"
-        # The nodes run as another user, who needs access to the binary and the fake clock's files.
-        os.umask(0o022)
-        sh(f"mount -t tmpfs -o size={DISK_SIZE},mode=755 shared {SHARED}")
-        shutil.copy(BINARY, SHARED / "tallykeep")
-        create_switch()
-        self.callback(sh, f"ip link delete switch; umount --lazy {SHARED}")
         self.clock, self.started_s = Clock(), time.monotonic()
         self.clock.set(start.timestamp())
-        self.hosts, self.clients = [], []
+        self.clients = []
         # The machine to which each DNS name points.
         self.machines = {}
 
@@ -79,19 +51,9 @@ class World(contextlib.ExitStack):
         elapsed_s = time.monotonic() - self.started_s
         print(f"{elapsed_s:4.0f} s  {self.clock.now():%b %d %H:%M}  {text}", flush=True)
 
-    def add_host(self):
-        """Returns a new host with tallykeep installed, and with a previously unused IP address."""
-        host = Host(len(self.hosts) + 1, self.clock.environment())
-        self.hosts.append(host)
-        self.callback(host.remove)
-        host.run(f"ln -sf {SHARED}/tallykeep {HERE}/systemctl /usr/bin")
-        # Disable DNS, because no name server is reachable and each lookup would wait for a timeout.
-        host.run("sed -i 's/^hosts:.*/hosts: files/' /etc/nsswitch.conf")
-        return host
-
     def add_client(self):
         """Returns a new host that can resolve the DNS names of the cluster's machines."""
-        self.clients.append(self.add_host())
+        self.clients.append(self.add_host(self.clock.environment()))
         self._publish_names()
         return self.clients[-1]
 
@@ -99,11 +61,9 @@ class World(contextlib.ExitStack):
         """Returns a new host that is ready to run a node, but belongs to no cluster yet.
 
         The host can write to the shared archive and backup directories."""
-        machine = self.add_host()
-        machine.run(f"""
-            sh {ROOT}/cluster/debian/postinst configure
-            mount -t tmpfs -o size={DISK_SIZE},mode=700 disk {HOME}
-            install -d -m 0700 -o tallykeep -g tallykeep {HOME} {ARCHIVE} {BACKUPS}""")
+        machine = self.add_host(self.clock.environment())
+        machine.prepare_for_node(is_in_memory=True)
+        machine.run(f"install -d -m 0700 -o tallykeep -g tallykeep {ARCHIVE} {BACKUPS}")
         return machine
 
     def add_machine(self, name):

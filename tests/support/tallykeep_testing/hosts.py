@@ -4,15 +4,23 @@ Each host has its own network, processes, /etc, /usr and /var. The hosts do not 
 The calling process must run as root, in its own network namespace.
 """
 
+import contextlib
+import os
 import shutil
+import socket
 import subprocess
 import tempfile
 from pathlib import Path
 
-from . import SNAPSHOT_LOG_BYTES
+from . import BINARY, ROOT, SNAPSHOT_LOG_BYTES
 from .wait import wait_for
 
 TIMEOUT_S = 180
+HOME = "/var/lib/tallykeep"
+# All hosts of a `Network` share this directory. The test runs in its own mount namespace, so the
+# real /srv is not affected.
+SHARED = Path("/srv")
+DISK_SIZE = "16g"
 BOOT = """
     for part in etc usr var; do
       mkdir $part $part.work
@@ -37,10 +45,24 @@ def create_switch():
     sh("ip address add 10.0.0.254/24 dev switch; ip link set switch up")
 
 
-class Host:
-    """The host 10.0.0.`number`. Its commands run as root, in `folder`, with `environment`."""
+def is_listening(host, port):
+    with socket.socket() as probe:
+        return probe.connect_ex((host.address, port)) == 0
 
-    def __init__(self, number, environment):
+
+def start_server(host, command, port, log):
+    """Starts a server on `host`, waits until it listens, and returns its pid on that host."""
+    pid = host.run(f"PYTHONDONTWRITEBYTECODE=1 {command} &>>{log} & echo $!").strip()
+    wait_until(f"the server of {log} listens", lambda: is_listening(host, port))
+    return pid
+
+
+class Host:
+    """The host 10.0.0.`number`. Its commands run as root, in `folder`, with `environment`.
+
+    The network device `link` connects it to the bridge `switch`."""
+
+    def __init__(self, number, environment, switch="switch"):
         self.address, self.folder = f"10.0.0.{number}", Path(tempfile.mkdtemp())
         self.environment = {
             "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
@@ -56,9 +78,9 @@ class Host:
         self.root = Path(f"/proc/{self.pid}/root")
         # This host may replace a destroyed host. Use a new link name, because the old link may
         # still exist. Reuse the MAC address, so that the other hosts' ARP caches stay valid.
-        link, mac = f"v{self.pid}", f"02:00:00:00:00:{number:02x}"
-        sh(f"ip link add {link} type veth peer name eth0 address {mac} netns {self.pid}")
-        sh(f"ip link set {link} master switch up")
+        self.link, mac = f"v{self.pid}", f"02:00:00:00:00:{number:02x}"
+        sh(f"ip link add {self.link} type veth peer name eth0 address {mac} netns {self.pid}")
+        sh(f"ip link set {self.link} master {switch} up")
         self.run(
             f"ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up"
         )
@@ -82,6 +104,13 @@ class Host:
         assert result.returncode == 0, f"{script}\n{result.stdout}{result.stderr}{self.read_log()}"
         return result.stdout
 
+    def prepare_for_node(self, is_in_memory=False):
+        """Creates the node's user and directories, as the package does."""
+        self.run(f"sh {ROOT}/cluster/debian/postinst configure")
+        if is_in_memory:
+            self.run(f"mount -t tmpfs -o size={DISK_SIZE},mode=700 disk {HOME}")
+            self.run(f"chown tallykeep:tallykeep {HOME}")
+
     def read_log(self):
         """Returns the last 20 lines of the node's log, or an empty string if there is no log."""
         log = self.root / "var/lib/tallykeep/tallykeep.log"
@@ -96,3 +125,29 @@ class Host:
     def remove(self):
         self.destroy()
         shutil.rmtree(self.folder)
+
+
+class Network(contextlib.ExitStack):
+    """Hosts that have the program under test without its package. Closing it removes them."""
+
+    def __init__(self):
+        super().__init__()
+        assert os.getpid() == 1, "run this by scripts/suite.sh, which isolates it"
+        # The nodes run as another user, who needs access to the binary and other shared files.
+        os.umask(0o022)
+        sh(f"mount -t tmpfs -o size={DISK_SIZE},mode=755 shared {SHARED}")
+        shutil.copy(BINARY, SHARED / "tallykeep")
+        create_switch()
+        self.callback(sh, f"ip link delete switch; umount --lazy {SHARED}")
+        self.hosts = []
+
+    def add_host(self, environment, switch="switch"):
+        """Returns a new host with tallykeep installed, and with a previously unused IP address."""
+        host = Host(len(self.hosts) + 1, environment, switch)
+        self.hosts.append(host)
+        self.callback(host.remove)
+        host.run(f"ln -sf {SHARED}/tallykeep /usr/bin")
+        host.run(f"ln -sf {ROOT}/tests/support/systemctl.sh /usr/bin/systemctl")
+        # Disable DNS, because no name server is reachable and each lookup would wait for a timeout.
+        host.run("sed -i 's/^hosts:.*/hosts: files/' /etc/nsswitch.conf")
+        return host

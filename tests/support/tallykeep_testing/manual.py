@@ -1,9 +1,9 @@
-"""Takes commands from the manual, so that the test runs them as they are written."""
+"""Takes commands from the manual, so that tests run them as they are written."""
 
 import re
 
-from tallykeep_testing import ROOT
-from tallykeep_testing.markdown import parse_code
+from . import ROOT
+from .markdown import parse_code
 
 DOCS = ROOT / "docs"
 
