@@ -36,12 +36,18 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|year)$ ]] ||
+[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|year|disaster)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [[ ! $suite =~ ^(helm|volume)$ ]] || need_program release
 # Keep the volume suite's temporary files on disk, because they are too large for /dev/shm.
 [ "$suite" != volume ] || export TMPDIR=${TMPDIR:-/var/tmp}
+if [ "$suite ${1:-}" = "disaster benchmark" ]; then
+  need_program release
+  # Keep the nodes' data on disk, because a sync is a large part of a write's latency.
+  export TMPDIR=${TMPDIR:-$target/tmp}
+  mkdir -p "$TMPDIR"
+fi
 [ "$suite" = monitoring ] || need_program "${TALLYKEEP_PROFILE:-dev}"
 keep_temporary_files_in_memory
 
@@ -127,6 +133,16 @@ case $suite in
     npm_install clients/js
     isolated=(unshare --net --mount --pid --kill-child --mount-proc)
     PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in year -s "$@"
+    ;;
+  disaster)
+    if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the page on disasters: the test needs root, on Debian" && exit; fi
+    isolated=(unshare --net --mount --pid --kill-child --mount-proc)
+    if [ "${1:-}" = benchmark ]; then
+      python_install "$target/disaster" tests/e2e/disaster/requirements.txt
+      "${isolated[@]}" "$target/disaster/bin/python" tests/e2e/disaster/benchmark.py "${@:2}"
+    else
+      pytest_in disaster -s "$@"
+    fi
     ;;
   helm)
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the Helm chart: the test needs root, on Debian" && exit; fi
