@@ -350,7 +350,11 @@ fn messages() -> Vec<Seed> {
     add("compare", calls::COMPARE.kind(), encoded(&position));
     add("compared", reply(calls::COMPARE.kind()), encoded(&(position, false)));
     add("rejoins", calls::REJOIN.kind(), encoded(&3u8));
-    add("rejoin", reply(calls::REJOIN.kind()), encoded(&Some((3u64, 9u64, Some(0xa5u128)))));
+    add(
+        "rejoin",
+        reply(calls::REJOIN.kind()),
+        encoded(&Some((3u64, 9u64, Some(0xa5u128), vec![0x5au128]))),
+    );
     let decided = Ok::<_, SubmitError>(GroupOutcome::Done(outcomes()));
     add("decided", reply(FORWARD.kind()), encoded(&decided));
     let rejected = Err::<GroupOutcome, _>(SubmitError::NotLeader);

@@ -328,7 +328,7 @@ async fn nodes_restored_from_different_backups_do_not_form_a_cluster() {
     new.wipe(1);
     restore_nodes(&mut new, &[1], &two).await;
     new.start_node(1).await;
-    new.wait_logged(1, "has caught up and votes again").await;
+    new.wait_logged(1, "has caught up and is a full member").await;
     new.api().check(1, "counted", 10, HOUR_MS).await.assert_allowed(10, 6);
     new.assert_equal_state().await;
 }

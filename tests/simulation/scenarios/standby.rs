@@ -281,6 +281,40 @@ fn a_takeover_loses_only_the_lag_and_the_old_site_never_serves_again() {
 }
 
 #[test]
+fn a_successor_that_was_rebuilt_still_stops_the_old_site() {
+    run_scenario(async |cluster: Cluster| {
+        let standby = cluster.add_standby(Duration::ZERO).await;
+        cluster.wait_for_standby(10 * SECOND).await;
+        cluster.hosts.iter().for_each(|voter| voter.kill_and_hold(true));
+        cluster.take_over(&standby).await;
+        let successor = standby.process().unwrap();
+        let mut spares = Vec::new();
+        for id in NODES + 1..STANDBY {
+            let spare = Host::new(id, cluster.world.clone(), cluster.network.clone());
+            spare.enlist();
+            spare.start().await;
+            let add = Change::Add { id, http: Host::http(id), peer: spare.peer(), standby: false };
+            successor.node.change_membership(add).await.unwrap();
+            let promote = || Change::Promote { id, instead_of: None, force: true };
+            let is_promoted = async || successor.node.change_membership(promote()).await.is_ok();
+            wait_until("the new node votes", 10 * SECOND, is_promoted).await;
+            spares.push(spare);
+        }
+        drop(successor);
+        standby.kill(false);
+        standby.wipe().unwrap();
+        standby.start().await;
+        wait_until("the node is rebuilt", 20 * SECOND, async || ready(&standby).is_ok()).await;
+
+        for voter in &*cluster.hosts {
+            voter.release().await;
+        }
+        let have_stopped = async || cluster.hosts.iter().all(Host::is_superseded);
+        wait_until("the voters have stopped", 4 * SECOND, have_stopped).await;
+    });
+}
+
+#[test]
 fn voters_that_outlive_a_takeover_stop_once_their_own_calls_reach_the_successor() {
     run_scenario(async |cluster: Cluster| {
         let standby = cluster.add_standby(SLOW_ROUND_TRIP).await;

@@ -87,6 +87,7 @@ impl Gate {
             metadata.join = next.record.clone();
             metadata.write(&*self.log).await?;
             *stored = metadata;
+            self.identity.set_replaced(next.record.replaced.clone());
         }
         self.identity.announce(next.record.incarnation, next.start);
         self.join.send_replace(next);

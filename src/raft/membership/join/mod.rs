@@ -73,7 +73,7 @@ pub(crate) struct JoinRecord {
     /// Whether an operator has made this node the only member of its cluster. Its configuration may still list other
     /// nodes.
     pub is_alone: bool,
-    /// The incarnations that `recover` has replaced in this data directory, oldest first.
+    /// The incarnations that `recover` has replaced, oldest first. A joining node copies the leader's list.
     pub replaced: Vec<Incarnation>,
 }
 
@@ -151,7 +151,7 @@ pub(crate) enum ExitReason {
 }
 
 /// A leader's permission to rejoin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Grant {
     /// The leader's term.
     pub term: u64,
@@ -160,6 +160,8 @@ pub struct Grant {
     pub index: u64,
     /// The incarnation of the leader's cluster.
     pub incarnation: Option<Incarnation>,
+    /// The incarnations that the leader's cluster has replaced.
+    pub replaced: Vec<Incarnation>,
 }
 
 impl Grant {
@@ -204,7 +206,7 @@ pub(crate) enum Event<'a> {
     /// The result of [`Action::QueryPeers`].
     Replied(Round<'a>),
     /// The result of [`Action::RequestGrant`].
-    Granted(Option<Grant>),
+    Granted(Option<&'a Grant>),
     /// The result of [`Action::CatchUp`].
     CaughtUp,
     /// A peer has rejected this process, because it has seen a newer process with the same node id.
@@ -221,7 +223,7 @@ pub(crate) enum Event<'a> {
 }
 
 /// The next action that the join state machine requires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Request the status of all peers.
     QueryPeers,
@@ -282,7 +284,7 @@ impl Join {
     pub(crate) fn may_follow(&self, term: u64) -> bool {
         match self.phase {
             Phase::Member => true,
-            Phase::CatchingUp(grant) => term >= grant.term,
+            Phase::CatchingUp(ref grant) => term >= grant.term,
             _ => false,
         }
     }
@@ -298,7 +300,7 @@ impl Join {
             Phase::Founding { .. } | Phase::Returning { .. } | Phase::Rejoining { .. } => {
                 Action::QueryPeers
             }
-            Phase::CatchingUp(grant) => Action::CatchUp(grant),
+            Phase::CatchingUp(ref grant) => Action::CatchUp(grant.clone()),
             Phase::Member => Action::Serve,
             Phase::Ended(end) => Action::Exit(end),
         }
@@ -323,7 +325,8 @@ impl Join {
             }
             (Phase::Rejoining { is_led: true }, Event::Granted(Some(grant))) => {
                 next.record.incarnation = grant.incarnation;
-                next.phase = Phase::CatchingUp(grant);
+                next.record.replaced.clone_from(&grant.replaced);
+                next.phase = Phase::CatchingUp(grant.clone());
                 Some(Notice::Admitted)
             }
             (Phase::CatchingUp(_), Event::CaughtUp) => {

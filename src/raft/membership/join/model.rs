@@ -328,7 +328,7 @@ impl Scenario {
             Step::RequestGrant { node, leader } => {
                 only_if(nodes[node].join.next_action() == Action::RequestGrant)?;
                 let grant = leader.and_then(|leader| self.grant(nodes, leader));
-                nodes[node].step(Event::Granted(grant));
+                nodes[node].step(Event::Granted(grant.as_ref()));
             }
             Step::CatchUp(node) => {
                 let node = &mut nodes[node];
@@ -423,6 +423,7 @@ impl Scenario {
             term: leader.disk.term.into(),
             index: index as u64,
             incarnation: leader.disk.record.incarnation,
+            replaced: Vec::new(),
         })
     }
 }

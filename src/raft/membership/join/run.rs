@@ -126,7 +126,7 @@ impl Runner<'_> {
             ActionResult::Queried { members, listed, replies } => {
                 gate.step(Event::Replied(Round { members, listed, replies })).await?
             }
-            ActionResult::Granted(grant) => gate.step(Event::Granted(*grant)).await?,
+            ActionResult::Granted(grant) => gate.step(Event::Granted(grant.as_ref())).await?,
             ActionResult::CaughtUp => gate.step(Event::CaughtUp).await?,
             ActionResult::Served => return Ok(None),
         };
@@ -252,7 +252,7 @@ impl Runner<'_> {
                     "admitted to the cluster, without a vote until it has caught up"
                 );
             }
-            Notice::CaughtUp => tracing::info!(id, "this node has caught up and votes again"),
+            Notice::CaughtUp => tracing::info!(id, "this node has caught up and is a full member"),
             Notice::WaitsForAll => {
                 tracing::info!(
                     id,
@@ -338,6 +338,7 @@ impl Inner {
             return Ok(None);
         }
         tracing::warn!(node = from, "a node that lost data is rejoining");
-        Ok(Some(Grant { term, index, incarnation: self.identity.incarnation() }))
+        let replaced = self.gate.state().record.replaced.clone();
+        Ok(Some(Grant { term, index, incarnation: self.identity.incarnation(), replaced }))
     }
 }
