@@ -11,7 +11,7 @@ use std::path::Path;
 
 use tallykeep_machine::limits::billing::BillingRecord;
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{Namespace, NamespaceId, SettingsRecord, keys};
+use tallykeep_machine::{Namespace, NamespaceId, keys};
 use tallykeep_primitives::spreadsheet::escape;
 use tallykeep_primitives::time::format_millis;
 use tallykeep_primitives::usage::{Action, Statement, UsageEntry};
@@ -69,7 +69,7 @@ impl LostUsage {
         start: &Salvage,
         on_loss: &mut dyn FnMut(String),
     ) -> io::Result<Self> {
-        if SettingsRecord::load(old)?.incarnation != SettingsRecord::load(start)?.incarnation {
+        if !old.continues_incarnation_of(start)? {
             return Err(io::Error::other(
                 "the starting point belongs to another incarnation: give the backup that was restored, or the copy \
                  that was made before `recover`",

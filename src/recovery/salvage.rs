@@ -144,16 +144,25 @@ async fn compare_usage(
     output: &Path,
     on_loss: &mut dyn FnMut(String),
 ) -> io::Result<LostUsage> {
+    let compare = |start: &Salvage<'_>, on_loss: &mut dyn FnMut(String)| {
+        outln!("The starting point has the data up to {}.", format_millis(start.last_write_ms()?));
+        LostUsage::compare(old, start, on_loss)
+    };
     if starting_point.join("state").is_dir() {
         let remains = SalvageReader::open(starting_point, on_loss)?;
-        return LostUsage::compare(old, &Salvage::new(&remains, on_loss)?, on_loss);
+        return compare(&Salvage::new(&remains, on_loss)?, on_loss);
     }
-    let backup = restore::choose_backup(starting_point).await?;
-    outln!("The starting point is the backup {backup}.");
+    let backups = tallykeep_backup_scheduler::find(starting_point).await?.concat();
+    // The old cluster may have written later backups than the one that was restored.
+    let [(backup, _)] = &backups[..] else {
+        return Err(io::Error::other(
+            "it contains several backups: give the one that was restored",
+        ));
+    };
     // The temporary directory of the system may be in memory, and too small for the state.
     let files = tempfile::tempdir_in(std::path::absolute(output)?.with_file_name(""))?;
-    restore::extract(&backup, files.path()).await?;
-    LostUsage::compare(old, &Salvage::without_log(&SalvagedState::open(files.path())?), on_loss)
+    restore::extract(backup, files.path()).await?;
+    compare(&Salvage::without_log(&SalvagedState::open(files.path())?), on_loss)
 }
 
 /// Prints a summary of `file`, and the command that loads the file into the log `object`. `fits_day` is true if every

@@ -14,7 +14,7 @@ use tallykeep_machine::{Table, View};
 use super::format::check_format;
 use super::log::synced::SyncMarker;
 use super::state::db::{Direction, StateDb};
-use super::{files, log, rocks};
+use super::{Meta, files, log, rocks};
 
 /// Block size of a write-ahead log. Each block starts with a header, even if it continues a record.
 const WAL_BLOCK_BYTES: usize = 32 * 1024;
@@ -31,6 +31,8 @@ pub struct SalvageReader {
     pub bases: Vec<SalvagedState>,
     /// The readable entries of the Raft log, by index. There may be gaps.
     pub entries: BTreeMap<u64, Vec<u8>>,
+    /// The log's record [`Meta::Node`], if it is readable.
+    pub node_metadata: Option<Vec<u8>>,
     /// A temporary directory for repaired databases. It is declared after `bases`, so that it is removed only after
     /// they are closed.
     scratch: TempDir,
@@ -64,6 +66,7 @@ impl SalvageReader {
         let mut remains = Self {
             bases: Vec::new(),
             entries: Entries::new(),
+            node_metadata: None,
             scratch: TempDir::new()?,
             _lock: lock,
         };
@@ -100,6 +103,7 @@ impl SalvageReader {
     fn read_log(&mut self, dir: &Path, first_needed: Option<u64>, on_loss: &mut dyn FnMut(String)) {
         let read = rocks::open_read_only(&salvage_options(), dir).and_then(|db| {
             log::salvage_entries(&db, &mut self.entries)?;
+            self.node_metadata = log::salvage_meta(&db, dir, Meta::Node);
             log::check_synced_writes(&db, dir)?;
             let unmarked = || files::corruption(dir, "the SYNCED file is missing or corrupt");
             SyncMarker::read(dir)?.map(drop).ok_or_else(unmarked)

@@ -16,10 +16,11 @@ use tallykeep_machine::{
     Batch, BindingKeys, Machine, NamespaceId, ObjectRecord, ObjectRef, ObjectState, Row,
     SettingsRecord, Table, VERSION_MAX, View, Write,
 };
+use tallykeep_peer::Incarnation;
 use tallykeep_primitives::codec::{self, invalid_data};
 use tallykeep_storage::{SalvageReader, SalvagedState};
 
-use crate::records::ENTRY;
+use crate::records::{ENTRY, METADATA};
 use crate::wire::Payload;
 
 /// Number of rows per scan.
@@ -37,6 +38,8 @@ pub struct Salvage<'a> {
     changes: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
     /// The index of the first log entry that is not applied.
     next: u64,
+    /// The incarnations that `recover` had replaced when the data was written.
+    replaced: Vec<Incarnation>,
 }
 
 /// An audit log that was found in a data directory.
@@ -55,11 +58,14 @@ impl<'a> Salvage<'a> {
     /// # Errors
     /// If no state can be opened, and the log does not begin with its first entry.
     pub fn new(reader: &'a SalvageReader, on_loss: LossCallback<'_>) -> io::Result<Self> {
+        let metadata = reader.node_metadata.as_ref().and_then(|bytes| METADATA.decode(bytes).ok());
+        let replaced = metadata.map(|metadata| metadata.join.replaced).unwrap_or_default();
         let bases = [None].into_iter().chain(reader.bases.iter().map(Some));
         let (salvage, error) = bases
             .map(|base| {
                 let next = base.map_or(0, |base| base.next);
-                let mut salvage = Self { base, changes: BTreeMap::new(), next };
+                let mut salvage =
+                    Self { base, changes: BTreeMap::new(), next, replaced: replaced.clone() };
                 let error = salvage.replay(&reader.entries).err();
                 (salvage, error)
             })
@@ -85,7 +91,17 @@ impl<'a> Salvage<'a> {
 
     /// Returns the data of a state that has no Raft log, such as that of a backup.
     pub fn without_log(state: &'a SalvagedState) -> Self {
-        Self { base: Some(state), changes: BTreeMap::new(), next: state.next }
+        Self { base: Some(state), changes: BTreeMap::new(), next: state.next, replaced: Vec::new() }
+    }
+
+    /// Returns true if this data has the same incarnation as `earlier`, or has replaced that incarnation with `recover`.
+    ///
+    /// # Errors
+    /// If a state cannot be read.
+    pub fn continues_incarnation_of(&self, earlier: &Self) -> io::Result<bool> {
+        let incarnation = SettingsRecord::load(earlier)?.incarnation;
+        Ok(SettingsRecord::load(self)?.incarnation == incarnation
+            || incarnation.is_some_and(|id| self.replaced.contains(&id.into())))
     }
 
     /// Returns the number of Raft log entries that the data includes.

@@ -518,6 +518,12 @@ fn get_meta(db: &DB, path: &Path, meta: Meta) -> io::Result<Option<Vec<u8>>> {
     strip_crc(&meta.key(), value).map(Some).ok_or_else(mismatch)
 }
 
+/// Returns the record `meta` of a possibly corrupt log, or `None` if it cannot be read.
+pub(super) fn salvage_meta(db: &DB, path: &Path, meta: Meta) -> Option<Vec<u8>> {
+    db.cf_handle(META)?;
+    get_meta(db, path, meta).ok()?
+}
+
 /// Frees the disk space of the purged entries up to `index`. Deletes the files that contain only purged entries. Then
 /// flushes the memtable, which writes the few remaining entries and releases the write-ahead log.
 fn reclaim_purged(db: &DB, index: u64) {

@@ -2,7 +2,7 @@
 //! `tests/e2e/disaster` follows the manual's page on real hosts.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -46,7 +46,8 @@ async fn charge(api: &Api, node: u64, customer: &str, tokens: u64) {
 
 /// Ends the customer's billing period now, and returns the period with its statement.
 async fn close_period(api: &Api, node: u64, customer: &str) -> Value {
-    let terms = json!({"billingPeriod": {"anchorTime": now_ms() / 1000 * 1000 - 1000}, "confirm": true});
+    let terms =
+        json!({"billingPeriod": {"anchorTime": now_ms() / 1000 * 1000 - 1000}, "confirm": true});
     post(api, node, "/terms", customer, terms).await;
     api.get_json(node, &format!("/usage?identifier={customer}&status=closed")).await["periods"][0]
         .take()
@@ -58,6 +59,14 @@ async fn wait_for_lag(cluster: &TestCluster, is_expected: impl Fn(f64) -> bool) 
         if lag.is_some_and(&is_expected) { Ok(()) } else { Err(format!("{lag:?}")) }
     })
     .await;
+}
+
+/// Copies the data directory of the stopped standby, and returns the path of the copy.
+fn copy_standby_data(cluster: &TestCluster) -> PathBuf {
+    let copy = cluster.dir().join("data.copy");
+    let status = Command::new("cp").arg("-a").args([&cluster.data(STANDBY), &copy]).status();
+    assert!(status.unwrap().success());
+    copy
 }
 
 /// Runs `recover` on the stopped standby, and returns its exit code, standard output and standard error.
@@ -111,6 +120,9 @@ async fn a_standby_takes_over_and_the_old_site_stops_and_lists_the_lost_usage() 
     }
     cluster.assert_equal_state().await;
     wait_for_lag(&cluster, |lag_s| lag_s == 0.0).await;
+    let line = format!("members replace {STANDBY} --id 5 --http 127.0.0.1:1 --peer 127.0.0.1:2");
+    let (code, _, stderr) = cluster.command(&line).await;
+    assert!(code != Some(0) && stderr.contains("node 4 is a standby"), "{stderr}");
     cluster.terminate(STANDBY).await;
     let (code, _, stderr) = recover(&mut cluster, &["--unsafe-forget-others"]).await;
     assert!(code == Some(1) && stderr.contains("the cluster still works"), "{stderr}");
@@ -126,15 +138,7 @@ async fn a_standby_takes_over_and_the_old_site_stops_and_lists_the_lost_usage() 
     let leader = cluster.leader().await;
     cluster.kill_all();
 
-    let copy = cluster.dir().join("data.copy");
-    assert!(
-        Command::new("cp")
-            .arg("-a")
-            .args([&cluster.data(STANDBY), &copy])
-            .status()
-            .unwrap()
-            .success()
-    );
+    let copy = copy_standby_data(&cluster);
     let (_, stdout, _) = recover(&mut cluster, &[]).await;
     let data_until = stdout.split_once("has the data up to ").unwrap().1.lines().next().unwrap();
     let minute_earlier = crate::support::iso(now_ms() - 120_000);
@@ -167,11 +171,13 @@ async fn removing_the_marker_undoes_a_mistaken_takeover() {
     let api = cluster.api().clone();
     cluster.assert_equal_state().await;
     cluster.terminate(STANDBY).await;
+    let copy = copy_standby_data(&cluster);
     charge(&api, 1, "acme", 30).await;
     // To the standby, paused voters look like a broken link.
     cluster.ids().into_iter().for_each(|id| cluster.pause(id));
     assert_eq!(recover(&mut cluster, &["--unsafe-forget-others"]).await.0, Some(0));
     cluster.start_node(STANDBY).await;
+    charge(&api, STANDBY, "acme", 12).await;
     for id in cluster.ids() {
         cluster.resume(id);
         wait_until_replaced(&api, id).await;
@@ -182,6 +188,8 @@ async fn removing_the_marker_undoes_a_mistaken_takeover() {
         fs::remove_file(cluster.data(id).join("REPLACED")).unwrap();
     }
     cluster.wait_ready().await;
+    let (_, rows) = salvage(api.url(1), &cluster.data(STANDBY), Some(&copy)).await;
+    assert_eq!(summarize(&rows), ["acme 12 false"]);
     cluster.wipe(STANDBY);
     cluster.start_node(STANDBY).await;
     assert_eq!(api.get_json(STANDBY, "/usage").await["periods"][0]["total"], 30);
