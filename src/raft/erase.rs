@@ -26,13 +26,17 @@ impl Node {
     /// timeout.
     pub async fn erase(&self, ranges: Vec<KeyRange>) -> Result<(), EraseError> {
         let inner = &self.inner;
-        // Checked again below. This early check avoids wasted work.
+        // The checks before the erasure are repeated after it. They only avoid wasted work.
         retry_while_busy(|| ready(inner.check_no_voter_lags())).await?;
         // Read from the state, because the caller may have seen an entry there that `progress` does not include yet.
         let applied = inner.state.position().index.unwrap_or(0);
         let waited = retry_while_busy(|| ready(inner.check_standbys_have(applied))).await;
         let leaves_standby =
             waited.inspect_err(|why| tracing::warn!(%why, "erasing without a standby")).is_err();
+        // The transfer to a standby that is left behind keeps its snapshot until the transfer is abandoned below.
+        if !leaves_standby {
+            retry_while_busy(|| ready(inner.check_old_snapshots_removed())).await?;
+        }
         let state = inner.state.clone();
         blocking(move || Ok(state.erase(&ranges))).await??;
         // Two snapshots, because the first may already have been in progress, using the older files.

@@ -68,8 +68,8 @@ impl Inner {
                 return None;
             }
             let now_ms = self.steady_time().ms;
-            // A new leader has no acknowledgements yet.
-            let stored = acknowledged.max(status.applied)?;
+            // An applied entry may not be durable, so it counts only while a new leader has no acknowledgements.
+            let stored = acknowledged.or(status.applied)?;
             let lag_ms = self.history.age_of_next_batch_ms(stored, now_ms);
             Some((id, lag_ms.unwrap_or(now_ms.saturating_sub(status.applied_ms))))
         };
