@@ -144,6 +144,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             send_change(&client, &remove).await.map_err(to_command_error)?
         }
         Command::Replace { old, new } => {
+            // The cluster would reject only the second step, and keep the new node as a learner.
+            let nodes = fetch_members(&client).await?;
+            if nodes.iter().any(|node| node.member.id == *old && node.member.standby) {
+                return Err(Error::Rejected(format!(
+                    "node {old} is a standby: add the new one with `members add --standby`, and remove node {old}"
+                )));
+            }
             add_learner(&client, new, false).await?;
             promote(&client, new, Some(*old)).await?
         }

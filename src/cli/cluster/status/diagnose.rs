@@ -62,8 +62,10 @@ pub(super) fn diagnose(probes: &[Probe], context: Context) -> Report {
     findings.sort_by_key(|finding| Reverse(finding.severity));
     let rows =
         members.iter().map(MemberState::to_row).chain(strangers.into_iter().map(non_member_row));
-    let site_loss =
-        (!members.is_empty()).then(|| assess_site_loss(&members, context.now_ms).to_string());
+    // Only a leader measures a standby's lag. Without one, the line would overlook the standby.
+    let has_leader =
+        members.iter().any(|known| known.status.is_some_and(|node| node.role == Role::Leader));
+    let site_loss = has_leader.then(|| assess_site_loss(&members, context.now_ms).to_string());
     Report { nodes: rows.collect(), findings, can_lose_node, summary, site_loss }
 }
 

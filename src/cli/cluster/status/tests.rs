@@ -160,6 +160,10 @@ fn status_says_what_the_loss_of_the_voters_would_lose_given_the_newest_remote_co
     set_lag(&mut probes, Some(81));
     assert_eq!(loss(&probes), "0.1 s: the lag of the standby, node 4.");
 
+    let mut lost = healthy(4);
+    (1..=3).for_each(|voter| stop(&mut lost, voter, refused()));
+    assert_eq!(diagnose(&lost, CONTEXT).site_loss, None, "only a leader knows a standby's lag");
+
     // An absent standby is no critical finding, and a newer backup takes its place.
     stop(&mut probes, 4, refused());
     assert_report(&probes, 0, &[CAN_LOSE_A_NODE]);
