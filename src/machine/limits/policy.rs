@@ -222,6 +222,7 @@ pub fn revision(view: &dyn View) -> io::Result<u64> {
     Ok(load_totals(view)?.changes)
 }
 
+/// Returns the totals of the stored policies.
 ///
 /// # Errors
 /// If the view cannot be read or is corrupt.
