@@ -98,13 +98,13 @@ codes! {
     PlanInUse = 409, "plan_in_use", "the terms of an identifier name the plan, as its current or its pending plan";
     PlansFull = 409, "plans_full", "the policy has the maximum number of plans";
     PoliciesFull = 409, "policies_full", "the maximum number of policies has been reached";
-    StandbyMismatch = 409, "standby_mismatch", "the change would give a standby's place to a voter, or a voter's place to a standby";
     ReservationExpired = 409, "reservation_expired", "the reservation has expired, so it cannot be extended or replayed",
         "the reservation has expired, and no longer holds its cost. Work that has begun can still be committed. For new \
          work, reserve again with a new idempotency key";
     ReservationSettled = 409, "reservation_settled", "the request conflicts with an earlier commit or release of the reservation",
         "the reservation is already settled; nothing was changed";
     RetentionLocked = 409, "retention_locked", "the retention is locked: it can only be lengthened";
+    StandbyMismatch = 409, "standby_mismatch", "the change would give a standby's place to a voter, or a voter's place to a standby";
     TermsFull = 409, "terms_full", "the maximum number of identifiers with terms has been reached";
     TokenExists = 409, "token_exists", "an active token has this name",
         "an active token has this name: revoke it first, or choose another name";

@@ -540,7 +540,8 @@ async fn admin_actions_and_failed_logins_are_recorded_without_secrets() {
     let policy = json!({"limits": {"requests": 7, "windowMs": 1000}});
     let put = send(&admin, Method::PUT, 1, "/admin/policies/wix", &policy).await;
     assert_eq!(put.status, 200, "{}", put.text());
-    let duplicate = json!({"add": {"id": 2, "http": "127.0.0.1:1", "peer": "127.0.0.1:2"}});
+    let duplicate =
+        json!({"add": {"id": 2, "http": "127.0.0.1:1", "peer": "127.0.0.1:2", "standby": false}});
     send(&admin, Method::POST, 1, "/admin/members", &duplicate)
         .await
         .problem(409, "already_member");

@@ -273,7 +273,7 @@ async fn node_replies_to_every_malformed_peer_request() {
         }
         let mut reply_ids = Vec::new();
         for _ in &kinds {
-            let reply = timeout(TIMEOUT, read_frame(&mut stream)).await.expect("a reply");
+            let reply = timeout(TIMEOUT, read_reply(&mut stream)).await.expect("a reply");
             reply_ids.push(u64::from_be_bytes(*reply.first_chunk().expect("a header")));
         }
         reply_ids.sort_unstable();
@@ -286,7 +286,7 @@ async fn node_replies_to_every_malformed_peer_request() {
         // The node rejects a `FORWARD` request that is too large to fit in a Raft log entry.
         let large = vec![1; FORWARD_BYTES_MAX + 1];
         stream.write_all(&request(7, FORWARD.kind(), &large)).await.expect("a request");
-        let reply = timeout(TIMEOUT, read_frame(&mut stream)).await.expect("a reply");
+        let reply = timeout(TIMEOUT, read_reply(&mut stream)).await.expect("a reply");
         let rejection = format!("FORWARD request exceeds {FORWARD_BYTES_MAX} bytes");
         assert!(reply.ends_with(rejection.as_bytes()), "{reply:?}");
 
@@ -294,9 +294,24 @@ async fn node_replies_to_every_malformed_peer_request() {
         stream.write_all(&frame(b"short")).await.expect("a frame");
         let mut rest = Vec::new();
         let ended = timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;
-        assert!(ended.is_ok() && rest.is_empty(), "the connection stays open");
+        assert!(ended.is_ok(), "the connection stays open");
+        assert!(rest.chunks(13).all(|frame| is_acknowledgement(&frame[4..])), "{rest:?}");
     }
     assert_healthy(&mut cluster, &before).await;
+}
+
+/// Returns true if `frame` only reports how many bytes the node has read: it has a count, the kind 1, and no payload.
+fn is_acknowledgement(frame: &[u8]) -> bool {
+    frame.get(8..) == Some(&[1])
+}
+
+async fn read_reply(stream: &mut TcpStream) -> Vec<u8> {
+    loop {
+        let frame = read_frame(stream).await;
+        if !is_acknowledgement(&frame) {
+            return frame;
+        }
+    }
 }
 
 async fn read_frame(stream: &mut TcpStream) -> Vec<u8> {

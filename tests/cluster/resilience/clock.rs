@@ -175,7 +175,7 @@ async fn cluster_started_with_a_future_clock_can_be_set_back_without_data_loss()
     ids.push(fixture.log(NAMED_LOG, "during").await);
     fixture.log("", "during").await;
     fixture.wait_tick().await;
-    fixture.wait_status_contains("deletion is paused").await;
+    fixture.wait_status_contains("usage statements and deletion are delayed").await;
 
     // Restart with correct wall clocks. The cluster's clock stays 40 days ahead, and the deletion
     // of old entries remains paused.
