@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use tallykeep_api_types::Change;
 use tallykeep_runtime::metrics::metrics;
 
 use crate::customers::BillingClients;
@@ -19,7 +20,6 @@ use crate::environment::network::Network;
 use crate::environment::world::{Violation, World, lock};
 use crate::environment::{entropy, outside, witness};
 use crate::faults::Faults;
-use crate::faults::membership::Steps;
 use crate::faults::planted::Planted;
 use crate::faults::{lasting, membership};
 use crate::history::Response;
@@ -160,8 +160,7 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     }
     liveness::wait_for_service(world, &hosts).await.map_err(violates("a cluster starts"))?;
     if world.plan.has_standby {
-        let mut steps = Steps { world, hosts: hosts.clone(), rng: &mut world.fork_rng() };
-        steps.add_learner(hosts.len() - 1).await;
+        add_standby(&hosts).await.map_err(violates("a standby joins"))?;
         liveness::wait_for_service(world, &hosts).await.map_err(violates("a standby joins"))?;
     }
 
@@ -270,4 +269,15 @@ fn logged_by_clients(world: &World) -> Vec<Bytes> {
     let trees = lock(&world.trees);
     let texts = trees.entries().iter().map(|entry| entry.text.clone());
     texts.filter(|text| workload::entry_number(text).is_some()).collect()
+}
+
+/// Starts the standby, and adds it without delay, because the customers must sign up before the first period ends.
+async fn add_standby(hosts: &[Host]) -> Result<(), String> {
+    let standby = hosts.last().expect("the standby has the highest id");
+    standby.enlist();
+    standby.start().await;
+    let add =
+        Change::Add { id: STANDBY, http: Host::http(STANDBY), peer: standby.peer(), standby: true };
+    let voter = hosts[0].process().ok_or("node 1 is not running")?;
+    voter.node.change_membership(add).await.map(drop).map_err(|error| error.message)
 }
