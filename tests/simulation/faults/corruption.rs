@@ -19,7 +19,7 @@ use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_storage::Quarantine;
 
 use crate::environment::disk::{Disk, DiskPart};
-use crate::environment::host::{Host, NODES};
+use crate::environment::host::{Host, NODES, STANDBY};
 use crate::environment::network::Network;
 use crate::environment::world::{World, lock};
 use crate::faults::directories::Operator;
@@ -110,7 +110,9 @@ impl Operator {
         let pause = self.random_pause();
         let returning = async {
             sleep(pause).await;
-            if host.dir().join("quarantine/1").exists() {
+            // A majority runs without both nodes if one of them is the standby.
+            let are_voters = host.id != STANDBY && lagging.id != STANDBY;
+            if are_voters && host.dir().join("quarantine/1").exists() {
                 let details = format!("node {}, while node {} is down", host.id, lagging.id);
                 self.world
                     .violate("data is quarantined only while a majority runs without it", details);

@@ -178,7 +178,8 @@ impl Operator {
             self.hosts[*position].kill_and_hold(self.rng.random());
         }
         let mut most_recent = None;
-        for position in &enlisted {
+        // A takeover by the standby would end with four voters. `scenarios/standby.rs` tests it.
+        for position in enlisted.iter().filter(|position| self.hosts[**position].id != STANDBY) {
             let last_entry = self.hosts[*position].survivor()?.last_entry().await?;
             most_recent = most_recent.max(Some((last_entry.term, last_entry.index, *position)));
         }
