@@ -1,8 +1,9 @@
 //! Flow control for the requests on one connection.
 //!
-//! The receiver acknowledges bytes as it reads them, so a slow transfer can be told from a dead peer. The sender keeps
-//! only about as many bytes in flight as the network carries in one round trip. TCP alone would fill the queue in front
-//! of a slow link, and the status requests and heartbeats on other connections would time out in that queue.
+//! The receiver acknowledges bytes as it reads them, so the sender can distinguish a slow transfer from a dead peer.
+//! The sender keeps only about as many bytes in flight as the network carries in one round trip. TCP alone would fill
+//! the queue in front of a slow link, and the status requests and heartbeats on other connections would time out in
+//! that queue.
 
 use std::collections::VecDeque;
 use std::io;

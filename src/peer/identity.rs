@@ -205,7 +205,7 @@ impl Identity {
         });
     }
 
-    /// Sets the incarnations that `recover` has replaced on this node. Callers that belong to them are told so.
+    /// Sets the incarnations that `recover` has replaced. The handshake rejects their nodes with `is_replaced` set.
     pub fn set_replaced(&self, incarnations: Vec<Incarnation>) {
         self.known.send_modify(|known| known.replaced = incarnations);
     }
