@@ -94,7 +94,7 @@ pub struct HelloRejection {
     pub later: Option<LaterProcess>,
     /// Whether the caller was rejected because its node id was removed from the cluster.
     pub is_removed: bool,
-    /// Whether `recover` on the rejecting node has replaced the caller's incarnation.
+    /// Whether the rejecting node's cluster has replaced the caller's incarnation with `recover`.
     pub is_replaced: bool,
 }
 
@@ -139,7 +139,7 @@ struct IdentityState {
     is_told_removed: bool,
     /// When each removed node, or node of another incarnation, last called, and why it was rejected.
     outsiders: BTreeMap<u64, (Instant, &'static str)>,
-    /// The incarnations that `recover` has replaced on this node.
+    /// The incarnations that this cluster has replaced with `recover`. A joining node copies them from a member.
     replaced: Vec<Incarnation>,
     /// The nodes whose latest reply to a hello said that they have replaced this node's incarnation, each with the
     /// address at which it replied.
