@@ -9,7 +9,7 @@ import asyncio
 import hmac
 import logging
 import os
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Header, HTTPException, Request
 from pydantic import AfterValidator, BaseModel, Field, TypeAdapter, ValidationError
@@ -157,12 +157,14 @@ async def set_terms(event: Subscription) -> None:
         # The billing month stays, because moving it would give an allowance that nobody paid for.
         await cluster.change_terms(event.customer, TYPE, plan="free", remove=["pendingPlan"])
         return
+    ending: dict[str, Any] = {"remove": ["pendingPlan"]}
+    if end_ms is not None:
+        ending = {"pending_plan": {"plan": "free", "time": end_ms}}
     await cluster.change_terms(
         event.customer,
         TYPE,
         plan=event.plan,
         billing_period={"anchorTime": event.start_time_ms},
         confirm=True,
-        pending_plan=None if end_ms is None else {"plan": "free", "time": end_ms},
-        remove=["pendingPlan"] if end_ms is None else [],
+        **ending,
     )

@@ -28,6 +28,7 @@ from tallykeep import (
     network_of,
 )
 from tallykeep._checks import ValidCheck, validate_checks
+from tallykeep._entry import serialize_entry
 from tallykeep._http import Response
 from tallykeep_testing.ports import dead_endpoint
 
@@ -540,12 +541,43 @@ def test_query_filters_are_sent_with_the_camel_case_names_of_the_http_api() -> N
         "cursor": "c",
     }
     assert _api.query({}, None, None).body == b"{}"
-    export = untyped.export({**times, "type": "a b&c", "ip": None, "order": "asc"}, "csv", False)
+    export = untyped.export({**times, "type": "a b&c", "order": "asc"}, "csv", False)
     assert export.path == (
         "/export?format=csv&csvEscape=none&startTime=1&endTime=2&type=a+b%26c&order=asc"
     )
     with pytest.raises(TypeError, match="unknown filter userId"):
         untyped.query({"userId": "u"}, None, None)
+
+
+def test_ignore_case_is_sent_as_a_json_boolean() -> None:
+    export = _api.export({"contains": "a", "ignore_case": True}, "csv", True)
+    assert export.path == "/export?format=csv&contains=a&ignoreCase=true"
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [
+        ("query", {"tenant": None}),
+        ("query", {"start_time_ms": None}),
+        ("query_usage", {"type": None}),
+        ("query_usage", {"status": None}),
+        ("list_grants", {"type": None}),
+        ("reset", {"identifier": "u", "type": "api", "limit": None}),
+        ("revoke_grant", {"identifier": "u", "type": "api", "id": "paid", "amount": None}),
+        ("change_terms", {"identifier": "u", "type": "api", "plan": None}),
+        ("change_terms", {"identifier": "u", "type": "api", "plan": "pro", "block": None}),
+    ],
+)
+def test_none_neither_widens_a_call_nor_is_ignored(
+    connect: Connect, method: str, arguments: dict[str, object]
+) -> None:
+    with pytest.raises(ValueError, match="must not be None"):
+        getattr(connect([dead_endpoint()]), method)(**arguments)
+
+
+def test_entry_contains_the_tenant() -> None:
+    entry = serialize_entry("login", "failed", None, None, None, None, "acme")
+    assert json.loads(entry) == {"type": "login", "action": "failed", "tenant": "acme"}
 
 
 def test_lone_surrogates_in_filters_are_escaped() -> None:

@@ -63,6 +63,7 @@ _FILTERS = {
     "end_time_ms": "endTime",
     "user_id": "userId",
     "written_by": "writtenBy",
+    "ignore_case": "ignoreCase",
 }
 _FILTERS |= {"start_date": "startDate", "end_date": "endDate", "min_percent": "minPercent"}
 _INVALID_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of them by limit name"
@@ -72,6 +73,8 @@ Json = dict[str, Any]
 Cache = Callable[[Iterable[ValidCheck], list[Json]], None]
 """Receives the checks that the cluster has decided, and the policies that it applied."""
 Result = TypeVar("Result")
+OMITTED: Any = ...
+"""The default of an optional argument that must not be None."""
 
 
 @dataclass(slots=True)
@@ -263,9 +266,7 @@ def refund(
     return Request("/refund", _read_object("refunded", int), to_json(body), _encode_key(key))
 
 
-def reset(
-    identifier: object, type: str | None, limit: str | None, key: str | None
-) -> Request[Json]:
+def reset(identifier: object, type: str | None, limit: str, key: str | None) -> Request[Json]:
     body = to_json(_limiter_fields(identifier, type, limit=limit))
     return Request("/reset", _read_object("success", bool), body, _encode_key(key))
 
@@ -283,14 +284,13 @@ def get_terms(identifier: object, type: str) -> Request[Json]:
 
 
 def list_accounts(
-    path: str, list_field: str, identifier: object, type: str | None, filters: Mapping[str, object]
+    path: str, list_field: str, identifier: object, type: str, filters: Mapping[str, object]
 ) -> Request[Json]:
-    """Builds a ``GET`` of ``/usage`` or ``/grants``, whose response must have ``list_field``. The
-    identifier ``...`` selects all identifiers.
-    """
+    """Builds a ``GET`` of ``/usage`` or ``/grants``, whose response must have ``list_field``."""
     fields = {_FILTERS.get(name, name): value for name, value in filters.items()} | {"type": type}
-    fields["identifier"] = None if identifier is ... else require_identifier(identifier)
-    path = f"{path}?{urlencode(_drop_none(fields), quote_via=quote)}"
+    fields["identifier"] = OMITTED if identifier is OMITTED else require_identifier(identifier)
+    paging = _drop_none({name: fields.pop(name, None) for name in ("limit", "cursor")})
+    path = f"{path}?{urlencode(_drop_omitted(fields) | paging, quote_via=quote)}"
     return Request(path, _read_object(list_field, list), method="GET", is_read=True)
 
 
@@ -302,12 +302,12 @@ def log_batch(bodies: list[bytes], key: str | None) -> BatchRequest[str]:
 
 
 def query(filters: Filter, limit: int | None, cursor: str | None) -> Request[Page]:
-    body = _drop_none({**_filter_fields(filters), "limit": limit, "cursor": cursor})
+    body = _filter_fields(filters) | _drop_none({"limit": limit, "cursor": cursor})
     return Request("/query", _parse_page, lossy_json(body), is_audit=True, is_read=True)
 
 
 def read_feed(filters: Filter, cursor: str | None, wait_ms: int) -> Request[FeedPage]:
-    body = lossy_json(_drop_none({**_filter_fields(filters), "cursor": cursor, "waitMs": wait_ms}))
+    body = lossy_json(_filter_fields(filters) | _drop_none({"cursor": cursor, "waitMs": wait_ms}))
     wait_s = wait_ms / 1000
     return Request("/feed", _parse_feed_page, body, is_audit=True, is_read=True, wait_s=wait_s)
 
@@ -315,11 +315,11 @@ def read_feed(filters: Filter, cursor: str | None, wait_ms: int) -> Request[Feed
 def export(filters: Filter, format: Format, csv_escape: bool) -> Request[Connection]:
     """Builds a ``GET /export``. The caller must read and then abort the resulting connection."""
     escape = None if csv_escape else "none"
-    parameters = _drop_none({"format": format, "csvEscape": escape, **_filter_fields(filters)})
+    parameters = _drop_none({"format": format, "csvEscape": escape}) | _filter_fields(filters)
     pairs: list[tuple[str, object]] = []
     for key, value in parameters.items():
-        if key in ("details", "contains"):
-            pairs.append((key, lossy_json(value) if key == "details" else value))
+        if key in ("details", "ignoreCase", "contains"):
+            pairs.append((key, value if key == "contains" else lossy_json(value)))
             continue
         values = value if isinstance(value, (list, tuple)) else [value]
         if not values or None in values:
@@ -362,13 +362,27 @@ def _encode_key(key: str | None) -> str | None:
 
 def _limiter_fields(identifier: object, type: str | None, **more: object) -> Json:
     own = None if type is None else validate_name("type", type)
-    return _drop_none({"identifier": normalize_identifier(identifier), "type": own, **more})
+    limiter = _drop_none({"identifier": normalize_identifier(identifier), "type": own})
+    return limiter | _drop_omitted(more)
 
 
 def _filter_fields(filters: Filter) -> Json:
     if unknown := filters.keys() - Filter.__annotations__:
         raise TypeError(f"unknown filter {unknown.pop()}")
-    return {_FILTERS.get(name, name): value for name, value in filters.items()}
+    return {_FILTERS.get(name, name): value for name, value in _drop_omitted(filters).items()}
+
+
+def _drop_omitted(fields: Mapping[str, Any]) -> Json:
+    """Removes the arguments that are :data:`OMITTED`.
+
+    Raises:
+        ValueError: for None. It usually comes from an unset variable, and treating it as omitted
+            would widen a read or a deletion, or ignore a change.
+    """
+    for name, value in fields.items():
+        if value is None:
+            raise ValueError(f"{name} must not be None: pass a value, or omit the argument")
+    return {name: value for name, value in fields.items() if value is not OMITTED}
 
 
 def _drop_none(fields: Mapping[str, Any]) -> Json:

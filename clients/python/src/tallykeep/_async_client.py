@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Unpack
 
 from . import _api, _settings
-from ._api import Format, Json
+from ._api import OMITTED, Format, Json
 from ._checks import (
     validate_check,
     validate_checks,
@@ -199,7 +199,8 @@ class AsyncClient:
         ``unrefunded`` is what stays billed because the refund reached a bound.
 
         ``amount`` is the number of requests to refund in each limit: 0 to 2^53-1, or a number for
-        each limit name, such as ``{"tokens": 300}``. Omitted limits get no refund. With
+        each limit name, such as ``{"tokens": 300}``. Omitted limits get no refund. A single number
+        is rejected if it would lower several metered limits. With
         ``time_ms``, up to 35 days back, only metered limits are refunded, in the period of that
         time. Like all billing calls, this one raises a ValueError if ``identifier`` is empty or
         None. Other arguments and errors as for :meth:`charge`.
@@ -280,18 +281,19 @@ class AsyncClient:
         identifier: object,
         type: str | None = None,
         *,
-        limit: str | None = None,
+        limit: str = OMITTED,
         idempotency_key: str | None = None,
     ) -> None:
         """Resets a limiter's unmetered counters, or those named ``limit``, in the cluster and in
         this process. Arguments as for :meth:`check`, errors as for :meth:`charge`.
         """
         request = _api.reset(identifier, type, limit, idempotency_key)
-        self._session.fallback.reset(type, normalize_identifier(identifier), limit)
+        name = None if limit is OMITTED else limit
+        self._session.fallback.reset(type, normalize_identifier(identifier), name)
         await self._session.execute(request)
 
     async def query_usage(
-        self, /, identifier: object = ..., type: str | None = None, **query: Any
+        self, /, identifier: object = OMITTED, type: str = OMITTED, **query: Any
     ) -> Json:
         """Returns one page of ``GET /usage``, for all identifiers if ``identifier`` is omitted. The
         README lists the names in ``query``.
@@ -310,7 +312,9 @@ class AsyncClient:
         expires_time_ms: int | None = None,
     ) -> Json:
         """Grants credits for a metered limit, once for each ``id``, and returns the grant."""
-        fields = {"limit": limit, "id": id, "amount": amount, "expiresTime": expires_time_ms}
+        fields: Json = {"limit": limit, "id": id, "amount": amount}
+        if expires_time_ms is not None:
+            fields["expiresTime"] = expires_time_ms
         request = _api.change_account("/grants", identifier, type, **fields)
         return await self._session.execute(request)
 
@@ -325,8 +329,8 @@ class AsyncClient:
 
     async def list_grants(
         self,
-        identifier: object = ...,
-        type: str | None = None,
+        identifier: object = OMITTED,
+        type: str = OMITTED,
         *,
         limit: int | None = None,
         cursor: str | None = None,
@@ -350,13 +354,13 @@ class AsyncClient:
         identifier: object,
         type: str,
         *,
-        plan: str | None = None,
-        pending_plan: Json | None = None,
-        billing_period: Json | None = None,
-        overrides: Json | None = None,
-        block: Json | None = None,
-        remove: Sequence[Term] = (),
-        remove_overrides: Sequence[str] | None = None,
+        plan: str = OMITTED,
+        pending_plan: Json = OMITTED,
+        billing_period: Json = OMITTED,
+        overrides: Json = OMITTED,
+        block: Json = OMITTED,
+        remove: Sequence[Term] = OMITTED,
+        remove_overrides: Sequence[str] = OMITTED,
         confirm: bool = False,
     ) -> Json:
         """Sets or removes some terms of an identifier, atomically, and leaves the others unchanged.
@@ -379,7 +383,8 @@ class AsyncClient:
             remove_overrides: the names of the limits whose overrides to remove.
             confirm: allows a change of the billing period that ends an open metered period.
 
-        Errors as for :meth:`charge`. The call is safe to repeat.
+        Errors as for :meth:`charge`. None raises a ValueError: to remove a term, use ``remove``.
+        The call is safe to repeat.
         """
         fields: Json = {"plan": plan, "pendingPlan": pending_plan, "billingPeriod": billing_period}
         fields |= {"overrides": overrides, "block": block, "removeOverrides": remove_overrides}
@@ -395,6 +400,7 @@ class AsyncClient:
         *,
         user_id: str | None = None,
         ip: str | None = None,
+        tenant: str | None = None,
         details: Mapping[str, Any] | None = None,
         extra_fields: Mapping[str, Any] | None = None,
         idempotency_key: str | None = None,
@@ -406,6 +412,7 @@ class AsyncClient:
             action: what was done.
             user_id: who did it.
             ip: the address from which it was done.
+            tenant: the customer that owns the entry.
             details: any other data. Values that JSON cannot represent become strings.
             extra_fields: additional top-level fields. ``timestamp`` and ``id`` are stored as
                 ``client_time`` and ``client_id``.
@@ -417,7 +424,7 @@ class AsyncClient:
         Errors as for :meth:`charge`. A ``type`` or ``action`` that is not a string raises a
         TypeError. An empty one, or an extra field that duplicates an argument, raises a ValueError.
         """
-        json = serialize_entry(type, action, user_id, ip, details, extra_fields)
+        json = serialize_entry(type, action, user_id, ip, details, extra_fields, tenant)
         return await self._session.log(json, idempotency_key)
 
     async def query(
@@ -427,7 +434,8 @@ class AsyncClient:
         ``limit`` entries, 0 to 10,000, and 100 by default. ``cursor`` is that of the previous page,
         which must have used the same filters.
 
-        Errors as for :meth:`charge`. An invalid filter raises a RequestError.
+        Errors as for :meth:`charge`. A filter that is None raises a ValueError, and any other
+        invalid filter a RequestError.
         """
         return await self._session.execute(_api.query(filters, limit, cursor))
 

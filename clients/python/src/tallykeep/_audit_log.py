@@ -70,6 +70,7 @@ class AuditLog:
         *,
         user_id: str | None = None,
         ip: str | None = None,
+        tenant: str | None = None,
         details: Mapping[str, Any] | None = None,
         extra_fields: Mapping[str, Any] | None = None,
     ) -> Future[str | None]:
@@ -81,7 +82,9 @@ class AuditLog:
 
         Invalid arguments raise a TypeError or ValueError. Cluster failures never raise.
         """
-        pending = _PendingEntry(serialize_entry(type, action, user_id, ip, details, extra_fields))
+        pending = _PendingEntry(
+            serialize_entry(type, action, user_id, ip, details, extra_fields, tenant)
+        )
         # The future must not be cancellable, because the entry may already be in flight.
         pending.logged.set_running_or_notify_cancel()
         with self._lock:

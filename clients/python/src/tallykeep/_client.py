@@ -154,13 +154,14 @@ class Client:
         *,
         user_id: str | None = None,
         ip: str | None = None,
+        tenant: str | None = None,
         details: Mapping[str, Any] | None = None,
         extra_fields: Mapping[str, Any] | None = None,
         idempotency_key: str | None = None,
     ) -> str:
         """Logs an entry, and returns its id. See :meth:`tallykeep.AsyncClient.log`."""
         # Serialize in the caller's thread, because that may run arbitrary application code.
-        json = serialize_entry(type, action, user_id, ip, details, extra_fields)
+        json = serialize_entry(type, action, user_id, ip, details, extra_fields, tenant)
         return _loop.run(self._session.log(json, idempotency_key))
 
     @contextmanager

@@ -25,6 +25,7 @@ def serialize_entry(
     ip: str | None,
     details: Mapping[str, Any] | None,
     extra_fields: Mapping[str, Any] | None,
+    tenant: str | None = None,
 ) -> bytes:
     """Returns the body of ``POST /log``. :meth:`AsyncClient.log` describes the rules."""
     for argument, value in (("type", type), ("action", action)):
@@ -33,10 +34,11 @@ def serialize_entry(
         if not value:
             raise ValueError(f"{argument} must not be empty")
     extra = dict(extra_fields or {})
-    duplicate = next((key for key in extra if key in _ARGUMENTS), None)
+    arguments = _ARGUMENTS if tenant is None else (*_ARGUMENTS, "tenant")
+    duplicate = next((key for key in extra if key in arguments), None)
     if duplicate is not None:
         raise ValueError(f"extra_fields must not have {duplicate}: log has an argument for it")
-    given = {"userId": user_id, "ip": ip, "details": details}
+    given = {"userId": user_id, "ip": ip, "details": details, "tenant": tenant}
     present = {key: value for key, value in given.items() if value is not None}
     whole = {"type": type, "action": action, **present, **extra}
     data = lossy_json(whole)

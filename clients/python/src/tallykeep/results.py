@@ -153,24 +153,26 @@ class Entry:
 
 class Filter(TypedDict, total=False):
     """Selects the entries of a query or an export. Strings must match exactly. A list contains 1 to
-    100 alternatives, of which an entry must match one.
+    100 alternatives, of which an entry must match one. None is rejected: omit the filter instead.
     """
 
-    start_time_ms: int | None
+    start_time_ms: int
     """Start of the time range, in milliseconds since the Unix epoch. Both ends are inclusive."""
-    end_time_ms: int | None
-    type: str | list[str] | None
-    action: str | list[str] | None
-    user_id: str | list[str] | None
-    ip: str | list[str] | None
-    tenant: str | list[str] | None
-    written_by: str | list[str] | None
+    end_time_ms: int
+    type: str | list[str]
+    action: str | list[str]
+    user_id: str | list[str]
+    ip: str | list[str]
+    tenant: str | list[str]
+    written_by: str | list[str]
     """The id of the token that wrote the entry."""
-    contains: str | None
-    """A case-sensitive substring of any string value in the entry: 1 to 512 bytes."""
-    details: Mapping[str, str | float | bool | Sequence[str | float | bool]] | None
+    contains: str
+    """A substring of any string or number in the entry: 1 to 512 bytes."""
+    ignore_case: bool
+    """Whether ``contains`` ignores case."""
+    details: Mapping[str, str | float | bool | Sequence[str | float | bool]]
     """Required values, keyed by their path in ``details``, such as ``{"order.id": 17}``."""
-    order: Literal["desc", "asc"] | None
+    order: Literal["desc", "asc"]
     """The sort order. The default, ``"desc"``, returns the newest entries first."""
 
 
