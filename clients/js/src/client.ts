@@ -17,7 +17,14 @@ import { waitForTurn, type WaitOptions } from "./limits/waiting.js";
 import { type ClientOptions, parseOptions, validateToken } from "./options.js";
 import { Batcher } from "./transport/batcher.js";
 import { type BindingRoute, Cluster } from "./transport/cluster.js";
-import { rejectUnknownOptions, validateChoice, validateInteger, validateName } from "./util/validate.js";
+import {
+  rejectAbsentValues,
+  rejectNonFiniteNumbers,
+  rejectUnknownOptions,
+  validateChoice,
+  validateInteger,
+  validateName,
+} from "./util/validate.js";
 
 /** Whose count a call refers to. */
 export interface Subject {
@@ -172,8 +179,8 @@ export class Client {
   }
 
   /**
-   * Refunds requests, but never more than were counted. Windows do not change. `amount` is a number for all limits, or
-   * a number for each limit name. Metered limits are refunded only with the scope `billing`.
+   * Refunds requests, but never more than were counted. Windows do not change. `amount` is a number for each limit
+   * name, or one number for all limits if that lowers at most one metered limit. Metered limits are refunded only with the scope `billing`.
    */
   async refund(options: Subject & { amount: Cost } & TimeOption & KeyOption): Promise<RefundResult> {
     rejectUnknownOptions(options, ["identifier", "type", "amount", "time", "idempotencyKey"]);
@@ -184,8 +191,9 @@ export class Client {
   }
 
   /** Resets the unmetered counts, or only those of the limit named `limit`, in this process and in the cluster. */
-  async reset(options: Subject & { limit?: string | undefined } & KeyOption): Promise<void> {
+  async reset(options: Subject & { limit?: string } & KeyOption): Promise<void> {
     rejectUnknownOptions(options, ["identifier", "type", "limit", "idempotencyKey"]);
+    rejectAbsentValues(options, ["identifier", "type", "idempotencyKey"]);
     const check = { ...buildCheck(options.identifier, options.type), limit: options.limit };
     this.#limiter.fallback.counts.reset(check, options.limit);
     expectField("reset", await this.#limiter.route.post("/reset", check, options.idempotencyKey), "success");
@@ -198,12 +206,14 @@ export class Client {
 
   /** Grants credits. Repeating a grant changes nothing. The token needs the scope `billing`. */
   async grant(grant: Account & NewGrant): Promise<Grant> {
+    rejectNonFiniteNumbers(grant);
     return expectField("grant", await this.#limiter.route.post("/grants", { ...grant, ...parseAccount(grant) }), "id");
   }
 
   /** Lowers a grant to `amount`, 0 by default. It can be repeated. The token needs the scope `billing`. */
-  async revokeGrant(grant: Account & { id: string; amount?: number | undefined }): Promise<Grant> {
-    const body = { ...grant, ...parseAccount(grant), amount: grant.amount ?? 0 };
+  async revokeGrant(grant: Account & { id: string; amount?: number }): Promise<Grant> {
+    const body = { ...grant, ...parseAccount(grant) };
+    rejectAbsentValues(body);
     return expectField("revocation", await this.#limiter.route.post("/grants/revoke", body), "id");
   }
 
@@ -223,6 +233,8 @@ export class Client {
    */
   async changeTerms(change: Account & TermsChange & KeyOption): Promise<Terms> {
     const body = { ...change, ...parseAccount(change), idempotencyKey: undefined };
+    rejectAbsentValues(body, ["idempotencyKey", "confirm"]);
+    rejectNonFiniteNumbers(body);
     const reply = await this.#limiter.route.post("/terms", body, change.idempotencyKey);
     return expectField("change of terms", reply, "limits");
   }
@@ -350,7 +362,9 @@ function parseAccount({ identifier, type }: Subject): Subject {
   return { type, identifier: normalizeIdentifier(identifier) };
 }
 
-/** @throws {TypeError} for an identifier that is present but undefined, which must not select all customers. */
+/** @throws {TypeError} for a filter that is present but has no value, which must not select all customers. */
 function parseQuery(query: UsageQuery): object {
-  return "identifier" in query ? { ...query, ...parseAccount(query as Subject) } : query;
+  const account = "identifier" in query && parseAccount(query as Subject);
+  rejectAbsentValues(query, ["limit", "cursor"]);
+  return { ...query, ...account };
 }

@@ -14,6 +14,25 @@ const textOf = (stream) => new Response(stream).text();
 
 const queryEntries = async (client, filter) => (await client.query(filter)).entries;
 
+test("a value from an unset variable neither widens a call nor is ignored", async () => {
+  const client = new Client({ url: cluster.url });
+  const account = { type: "api", identifier: "u" };
+  for (const unset of [undefined, null]) {
+    const calls = [
+      () => client.query({ tenant: unset }),
+      () => client.query({ details: { "order.id": unset } }),
+      () => client.export({ userId: unset }),
+      () => client.queryUsage({ type: unset }),
+      () => client.reset({ ...account, limit: unset }),
+      () => client.revokeGrant({ ...account, id: "paid", amount: unset }),
+      () => client.changeTerms({ ...account, plan: unset }),
+    ];
+    for (const call of calls) await assert.rejects(call, { name: "TypeError", message: /must not be/ }, String(call));
+  }
+  const grant = { ...account, limit: "tokens", id: "paid", amount: 1, expiresTime: Date.parse("never") };
+  await assert.rejects(client.grant(grant), /expiresTime must not be NaN/);
+});
+
 test("audit queries and exports return only the entries that match every filter", async (t) => {
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   const common = { type: "login", action: "failed", userId: "alice", ip: "1.2.3.4" };

@@ -5,27 +5,33 @@ import type { BindingRoute } from "../transport/cluster.js";
 import { replyError, parseReply } from "../error.js";
 import { parseExactly } from "./exact-json.js";
 import { normalizeName } from "../util/name.js";
+import { rejectAbsentValues } from "../util/validate.js";
+
+/** The fields of a query that do not select entries. */
+const OPTIONS = ["order", "limit", "cursor", "waitMs", "format"];
 
 /** A single value, or 1 to 100 alternatives of which an entry must match one. */
 type AnyOf<T> = T | readonly T[];
 
-/** Selects audit entries. An entry must match all fields that are set. */
+/** Selects audit entries. An entry must match all fields that are present. None may be null or undefined. */
 export interface AuditFilter {
   /** Start of the time range, inclusive, in milliseconds since the Unix epoch. */
-  startTime?: number | undefined;
+  startTime?: number;
   /** End of the time range, inclusive, in milliseconds since the Unix epoch. */
-  endTime?: number | undefined;
-  type?: AnyOf<string> | undefined;
-  action?: AnyOf<string> | undefined;
-  userId?: AnyOf<string> | undefined;
-  ip?: AnyOf<string> | undefined;
-  tenant?: AnyOf<string> | undefined;
+  endTime?: number;
+  type?: AnyOf<string>;
+  action?: AnyOf<string>;
+  userId?: AnyOf<string>;
+  ip?: AnyOf<string>;
+  tenant?: AnyOf<string>;
   /** The id of the token that wrote the entry. */
-  writtenBy?: AnyOf<string> | undefined;
-  /** A case-sensitive substring of any string value in the entry: 1 to 512 bytes. */
-  contains?: string | undefined;
+  writtenBy?: AnyOf<string>;
+  /** A substring of any string or number in the entry: 1 to 512 bytes. */
+  contains?: string;
+  /** Whether `contains` ignores case. */
+  ignoreCase?: boolean;
   /** Required values, keyed by their path in `details`, such as `{ "order.id": 17 }`. */
-  details?: Readonly<Record<string, AnyOf<string | number | boolean>>> | undefined;
+  details?: Readonly<Record<string, AnyOf<string | number | boolean>>>;
   /** The sort order. The default, `desc`, returns the newest entries first. */
   order?: "asc" | "desc" | undefined;
 }
@@ -84,11 +90,18 @@ export interface ExportQuery extends AuditFilter {
   format?: "json" | "ndjson" | "csv" | undefined;
 }
 
+/** @throws {TypeError} for a filter without a value, which would otherwise match every entry. */
+function validateFilter(query: AuditFilter): void {
+  rejectAbsentValues(query, OPTIONS);
+  if (query.details !== undefined) rejectAbsentValues(query.details);
+}
+
 /**
  * Returns one page of a query or of the feed.
  * @param waitMs How long the node may wait for entries.
  */
 export async function readPage<Page>(route: BindingRoute, kind: "query" | "feed", query: object, waitMs = 0) {
+  validateFilter(query);
   const response = await route.cluster.send({ ...route.buildPost(`/${kind}`, JSON.stringify(query)), waitMs });
   const reply = parseReply(response, parseExactly);
   // `count` only repeats the number of entries.
@@ -97,10 +110,11 @@ export async function readPage<Page>(route: BindingRoute, kind: "query" | "feed"
   return page as Page;
 }
 
-/** @throws {TypeError} for a filter that is null or an empty array. */
+/** @throws {TypeError} for a filter that is null, undefined or an empty array. */
 export async function exportEntries(route: BindingRoute, query: ExportQuery): Promise<ReadableStream<Uint8Array>> {
   // The spread of a string would have no filter, and so export every entry.
   if (typeof query !== "object") throw new TypeError('export takes an object: { format: "csv" }');
+  validateFilter(query);
   const { format = "json", ...filter } = query;
   const parameters = new URLSearchParams({ format });
   for (const [name, value] of Object.entries(filter as AuditFilter)) {

@@ -29,10 +29,10 @@ export interface MeteredRefund extends Record<"allowance" | "credits" | "overage
 }
 
 /** Selects periods. `limit` is the size of the page. A date, such as `2027-01-31`, refers to a period's last day. */
-export type UsageQuery = Optional<UsageText, string> & Optional<UsageNumber, number> & { identifier?: string };
-type Optional<Names extends string, Value> = { [Name in Names]?: Value | undefined };
-type UsageText = "type" | "status" | "startDate" | "endDate" | "cursor";
-type UsageNumber = "startTime" | "endTime" | "minPercent" | "limit";
+export type UsageQuery = Partial<Record<UsageText, string> & Record<UsageNumber, number>> & Paging;
+type UsageText = "type" | "identifier" | "status" | "startDate" | "endDate";
+type UsageNumber = "startTime" | "endTime" | "minPercent";
+type Paging = { limit?: number | undefined; cursor?: string | undefined };
 
 /** The usage of one metered limit by one identifier in one period. */
 export interface UsagePeriod
@@ -95,20 +95,20 @@ export interface Terms extends Record<"type" | "identifier", string> {
   limits: (Nullable<PolicyLimit> & { requests: number })[];
 }
 
-/** The terms to set or remove. All others stay unchanged. */
+/** The terms to set or remove. All others stay unchanged. No field may be null, undefined or empty. */
 export interface TermsChange {
   /** The plan that applies from now on. */
-  plan?: string | undefined;
+  plan?: string;
   /** A later change of plan: by default at the end of the period, and to the policy's own limits. */
-  pendingPlan?: Nullable<{ plan: string; time: number }> | undefined;
-  billingPeriod?: BillingPeriod | undefined;
+  pendingPlan?: { plan?: string | null; time?: number };
+  billingPeriod?: { anchorTime?: number; timeZone?: string };
   /** Changes by limit name. Each replaces its limit's previous override. */
-  overrides?: Terms["overrides"] | undefined;
+  overrides?: Terms["overrides"];
   /** Denies all checks and reservations, by default until the block is removed. */
-  block?: Nullable<{ expiresTime: number }> | undefined;
-  remove?: readonly ("plan" | "pendingPlan" | "billingPeriod" | "block")[] | undefined;
+  block?: Nullable<{ expiresTime: number }>;
+  remove?: readonly ("plan" | "pendingPlan" | "billingPeriod" | "block")[];
   /** The names of the limits whose overrides to remove. */
-  removeOverrides?: readonly string[] | undefined;
+  removeOverrides?: readonly string[];
   /** Allows a change of the billing period that ends an open metered period. */
   confirm?: boolean | undefined;
 }

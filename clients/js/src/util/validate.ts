@@ -31,3 +31,27 @@ export function rejectUnknownOptions(options: object, known: readonly string[], 
   for (const name in options)
     if (!known.includes(name) && !more?.includes(name)) throw new TypeError(`unknown option ${name}`);
 }
+
+/**
+ * Rejects fields that are present, but have no value. Such a field usually comes from an unset variable, and omitting it
+ * would widen a read or a deletion, or ignore a change.
+ *
+ * @param optional The fields that may be undefined.
+ * @throws {TypeError} if `options` is not an object, or any other field is null or undefined.
+ */
+export function rejectAbsentValues(options: object, optional: readonly string[] = []): void {
+  if (typeof options !== "object" || options === null) throw new TypeError("the argument must be an object");
+  for (const [name, value] of Object.entries(options)) {
+    if ((value === undefined || value === null) && !optional.includes(name)) {
+      throw new TypeError(`${name} must not be ${value}: give a value, or omit the field`);
+    }
+  }
+}
+
+/** @throws {TypeError} if a value contains NaN or an infinity at any depth. JSON would turn it into null. */
+export function rejectNonFiniteNumbers(value: object): void {
+  JSON.stringify(value, (name, inner) => {
+    if (typeof inner === "number" && !Number.isFinite(inner)) throw new TypeError(`${name} must not be ${inner}`);
+    return inner;
+  });
+}

@@ -52,11 +52,19 @@ class InstalledCluster {
     return this.run(...command.split(" "));
   }
 
-  /** Sends a request to node 1 with the operator's API token. */
-  fetch(path, init) {
-    const read = (file) => readFileSync(join(this.#directory, file), "utf8").trim();
-    const headers = { ...init.headers, authorization: `Bearer ${read("operator.token")}` };
-    return createFetch(read("ca.crt"))(read("1/endpoint") + path, { ...init, headers });
+  /** Returns the URL of a node. */
+  endpoint(id) {
+    return this.#read(`${id}/endpoint`);
+  }
+
+  /** Sends a request, by default to node 1 and with the operator's API token. */
+  fetch(path, init, { node = 1, token = this.#read("operator.token") } = {}) {
+    const headers = { ...init.headers, authorization: `Bearer ${token}` };
+    return createFetch(this.#read("ca.crt"))(this.endpoint(node) + path, { ...init, headers });
+  }
+
+  #read(file) {
+    return readFileSync(join(this.#directory, file), "utf8").trim();
   }
 
   /** Returns the leader's id. */
