@@ -215,7 +215,7 @@ async fn run_node(
     tallykeep_raft::calls::add_routes(&mut router, &node, move || signer.persist_log_roots());
     tallykeep_propose::calls::add_routes(&mut router, &proposals.leader);
     tallykeep_cosign::calls::route(&mut router, &cosign);
-    tallykeep_http::calls::add_routes(&mut router, &node, &monitored);
+    tallykeep_http::calls::add_routes(&mut router, &node, &proposer, &monitored);
     let identity = node.identity();
     match certificates.peers.clone() {
         Some(tls) => {

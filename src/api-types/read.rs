@@ -110,8 +110,7 @@ mod tests {
         let check: Check = parse_object(body).unwrap();
         assert_eq!((&*check.identifier, check.r#type.as_deref()), ("é/", Some("wix")));
         assert_eq!((check.config, check.cost), (Some(Limit::new(100, 60_000).into()), None));
-        let nulls = br#"{"config":null,"type":null,"identifier":"u","cost":null}"#;
-        let check: Check = parse_object(nulls).unwrap();
+        let check: Check = parse_object(br#"{"type":null,"identifier":"u"}"#).unwrap();
         assert!(check.config.is_none() && check.r#type.is_none() && check.cost.is_none());
     }
 

@@ -6,8 +6,8 @@ use tallykeep_client::Request;
 /// object.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Target {
-    /// The binding of the object in `--object` or `--object-id`.
-    #[arg(long, value_name = "BINDING", value_parser = parse_segment, requires = "which object")]
+    /// The binding, such as `tallykeep.usage`. The default is `RATE_LIMITER` for limiters and `AUDIT_LOGGER` for logs.
+    #[arg(long, value_name = "BINDING", value_parser = parse_segment)]
     pub(super) binding: Option<String>,
     /// Use the object with this name, such as `wix:user-123` or `2024-01-15`.
     #[arg(
@@ -40,13 +40,18 @@ pub(super) fn parse_segment(text: &str) -> Result<String, String> {
 }
 
 impl Target {
-    /// Routes a request to the selected object. Returns it unchanged if no object is selected.
+    /// Returns true if a single object is selected.
+    pub(super) fn has_object(&self) -> bool {
+        self.object.is_some() || self.object_id.is_some()
+    }
+
+    /// Routes a request to the selected object, or else to the selected binding, if any.
     pub(super) fn route(&self, request: Request) -> Request {
         let binding = self.binding.as_deref().unwrap_or_default();
         match (&self.object, &self.object_id) {
             (Some(name), _) => request.to_object(binding, name),
             (None, Some(id)) => request.to_object_id(binding, id),
-            (None, None) => request,
+            (None, None) => request.parameters([("binding", self.binding.clone())]),
         }
     }
 }
@@ -70,12 +75,12 @@ mod tests {
     }
 
     #[test]
-    fn the_binding_option_requires_exactly_one_of_the_object_and_object_id_options() {
+    fn a_binding_is_selected_alone_or_with_one_object() {
         assert_eq!(path("").unwrap(), "/log/batch");
         assert_eq!(path("--binding B --object a/b").unwrap(), "/do/B/name/a%2Fb/log/batch");
         assert_eq!(path("--binding B --object-id 00ff").unwrap(), "/do/B/id/00ff/log/batch");
+        assert_eq!(path("--binding B").unwrap(), "/log/batch?binding=B");
         for wrong in [
-            "--binding B",
             "--object a",
             "--object-id 00",
             "--binding B --object a --object-id 00",

@@ -162,6 +162,20 @@ pub fn check_output(code: ExitCode) -> ExitCode {
     if code == ExitCode::SUCCESS { error.exit_code() } else { code }
 }
 
+/// Serializes the body of a request, and omits its null fields at any depth, which stand for omitted options.
+pub(crate) fn to_body(value: &impl Serialize) -> String {
+    fn omit_nulls(value: &mut serde_json::Value) {
+        if let Some(fields) = value.as_object_mut() {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(omit_nulls);
+        }
+    }
+
+    let mut body = serde_json::json!(value);
+    omit_nulls(&mut body);
+    body.to_string()
+}
+
 /// Serializes a body of the API, or the result of a command, as one line of JSON.
 pub(super) fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value)

@@ -34,7 +34,7 @@ use crate::handlers::cluster::{
 };
 use crate::handlers::limits::envoy;
 use crate::handlers::limits::{check, grants, reserve, terms, usage};
-use crate::handlers::limits::{domains, limiters, policies};
+use crate::handlers::limits::{denials, domains, limiters, policies};
 use crate::handlers::{batch, ui};
 use crate::middleware::request::ResponseFuture;
 use crate::openapi::{self, Doc, operations};
@@ -224,6 +224,8 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("topLimiters", "List the limiters that deny the most requests on this node", operations::describe_top_limiters),
         get("/admin/limiters/{object}", READ_OR_ADMIN, limiters::show).object_class(RateLimiter)
             .openapi_doc("limiter", "Show a limiter, without counting a request", |it| it.response_body::<api::Limiter>()),
+        get("/admin/denials", READ_OR_ADMIN, denials::list)
+            .openapi_doc("denials", "List the recent denials of an identifier, from all reachable nodes", |it| it.response_body::<api::Denials>()),
         get("/admin/tail", READ_OR_ADMIN, tail::tail_requests).mark_node_local()
             .openapi_doc("tail", "Stream this node's requests, as they are served", operations::describe_tail),
         get("/admin/cluster", READ_OR_ADMIN, status::show_cluster).mark_node_local()
@@ -254,7 +256,7 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("settings", "Show the cluster's retention, archive, idempotency keys and quotas", operations::describe_settings),
         post("/admin/settings", ADMIN, settings::change_settings)
             .openapi_doc("changeSettings", "Change the cluster's settings", operations::describe_settings_change),
-        get("/admin/clock", READ_OR_ADMIN, clock::show)
+        get("/admin/clock", READ_BILLING_OR_ADMIN, clock::show)
             .openapi_doc("clock", "Show the cluster's clock and the wall clocks", |it| it.response_body::<api::Clock>()),
         post("/admin/clock/set", ADMIN, clock::set)
             .openapi_doc("setClock", "Set the cluster's clock to the wall clocks, forward or back", |it| it.response_body::<api::Clock>()),

@@ -425,6 +425,8 @@ pub enum Rejection {
     AmbiguousCost,
     /// The removal of policies that are in use was not confirmed.
     PolicyInUse(PolicyUse),
+    /// A refund's amount is a single number, but it would lower several metered limits.
+    AmbiguousRefund,
 }
 
 /// What depends on one or more policies. Their removal must be confirmed unless all counts are 0.

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use derive_more::Deref;
@@ -19,8 +20,9 @@ pub type Requests = Integer<0, REQUESTS_MAX>;
 pub type WindowMs = Integer<WINDOW_MS_MIN, WINDOW_MS_MAX>;
 /// The lifetime of a reservation, in ms.
 pub type TtlMs = Integer<1, RESERVATION_TTL_MS_MAX>;
-/// A time in ms since the Unix epoch.
-pub type TimeMs = Integer<0, TIME_MS_MAX>;
+/// The timestamp of an audit entry, in ms since the Unix epoch. Unlike a [`TimeMs`], it may look like seconds, because an
+/// imported entry keeps its timestamp.
+pub type EntryTimeMs = Integer<0, TIME_MS_MAX>;
 
 /// An integer from `MIN` to `MAX`. It must be written as an integer: `1.0` is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -126,6 +128,53 @@ impl<const MIN: u64, const MAX: u64> Visitor<'_> for RangeVisitor<MIN, MAX> {
             Ok(value) => self.visit_u64(value),
             Err(_) => Err(E::invalid_value(Unexpected::Signed(value), &self)),
         }
+    }
+}
+
+/// A time in ms since the Unix epoch, other than one in [`Self::SECONDS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(inline, description = "", with = "EntryTimeMs")]
+pub struct TimeMs(u64);
+
+impl TimeMs {
+    /// The numbers that are rejected as a mistaken unit. As ms, they would be early in 1970. As seconds, they are in the
+    /// years 2001 to 2286.
+    pub const SECONDS: Range<u64> = 1_000_000_000..10_000_000_000;
+
+    /// Returns the time in ms since the Unix epoch.
+    pub fn get(self) -> u64 {
+        self.0
+    }
+
+    /// Checks and converts a number.
+    ///
+    /// # Errors
+    /// A message that says what is expected.
+    pub fn new(ms: u64) -> Result<Self, String> {
+        if Self::SECONDS.contains(&ms) {
+            return Err(format!(
+                "{ms} looks like seconds: expected milliseconds since the Unix epoch"
+            ));
+        }
+        EntryTimeMs::new(ms).map(|_| Self(ms))
+    }
+
+    /// Deserializes an optional time as a `u64`, for `#[serde(deserialize_with)]`.
+    ///
+    /// # Errors
+    /// If the value is not a valid time. Stored values are not checked again.
+    pub fn deserialize_opt<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<u64>, D::Error> {
+        Ok(Option::<Self>::deserialize(deserializer)?.map(Self::get))
+    }
+}
+
+impl<'de> Deserialize<'de> for TimeMs {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let is_input = deserializer.is_human_readable();
+        let ms = EntryTimeMs::deserialize_u64(deserializer)?;
+        if is_input { Self::new(ms).map_err(D::Error::custom) } else { Ok(Self(ms)) }
     }
 }
 

@@ -76,11 +76,15 @@ impl FromStr for Cost {
         if !text.contains('=') {
             return Ok(Self::new(text.parse::<Requests>()?.get()));
         }
-        let named = text.split(',').map(|part| {
+        let mut cost = Self::default();
+        for part in text.split(',') {
             let (name, requests) = part.split_once('=').ok_or("expected NAME=N")?;
-            Ok((name.parse::<Name>()?.into(), requests.parse::<Requests>()?.get()))
-        });
-        Ok(Self { by_name: named.collect::<Result<_, String>>()?, ..Self::default() })
+            let requests = requests.parse::<Requests>()?.get();
+            if cost.by_name.insert(name.parse::<Name>()?.into(), requests).is_some() {
+                return Err(format!("the limit {name:?} appears twice"));
+            }
+        }
+        Ok(cost)
     }
 }
 
@@ -192,5 +196,10 @@ mod tests {
             let error = read(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn a_cost_that_names_a_limit_twice_is_rejected() {
+        assert!("tokens=800,tokens=1".parse::<Cost>().unwrap_err().contains("twice"));
     }
 }

@@ -18,6 +18,7 @@ pub mod error;
 pub mod integrity;
 pub mod limit;
 mod named_enum;
+pub mod present;
 pub mod scopes;
 pub mod spreadsheet;
 pub mod terminal;

@@ -392,22 +392,20 @@ impl FromStr for Limit {
         if let Some(window) = window
             && limit.period.is_none()
         {
-            let window_ms = WindowMs::new(duration::parse_ms(window)?);
-            let wrong =
-                |_| format!("{window}: a window must be 1ms to 400days, day, week, month or year");
-            limit.window_ms = window_ms.map_err(wrong)?.get();
+            limit.window_ms = parse_window_ms(window)?;
         }
+        let mut anchor = None;
         for part in parts {
             if let Some(burst) = part.strip_prefix("burst=") {
                 let burst = burst.parse::<Burst>().map_err(|why| format!("burst: {why}"))?;
                 limit.burst = Some(burst.get());
             } else if let Some(zone) = part.strip_prefix("timezone=") {
                 limit.time_zone = Some(zone.parse()?);
-            } else if let Some(at) = part.strip_prefix("anchor=").filter(|at| at.contains(':')) {
-                limit.anchor_time = Some(time::parse(at, 0, true)?);
-            } else if let Some(day) = part.strip_prefix("anchor=") {
-                limit.anchor_day =
-                    Some(day.parse().map_err(|_| "anchor: expected a day, or an RFC 3339 time")?);
+            } else if let Some(text) = part.strip_prefix("anchor=") {
+                match text.parse() {
+                    Ok(day) => limit.anchor_day = Some(day),
+                    Err(_) => anchor = Some(text),
+                }
             } else if let Some(share) = part.strip_prefix("alert=") {
                 let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
                 limit.alert_percents.push(percent.ok_or("alert: expected a share such as 80%")?);
@@ -430,6 +428,9 @@ impl FromStr for Limit {
                 limit.algorithm = found.ok_or_else(unknown)?;
             }
         }
+        if let Some(anchor) = anchor {
+            limit.anchor_time = Some(time::parse_anchor(anchor, limit.time_zone.as_ref())?);
+        }
         if window.is_none() && limit.algorithm != Algorithm::Concurrency {
             return Err(format!(
                 "{text:?}: expected requests and a window, such as 100/60s or day=1000/24h"
@@ -438,6 +439,26 @@ impl FromStr for Limit {
         limit.validate().map_err(|why| format!("{text:?}: {why}"))?;
         Ok(limit)
     }
+}
+
+/// Parses the length of a window that is not a calendar period: a duration, or a unit below a day, such as `hour`.
+fn parse_window_ms(text: &str) -> Result<u64, String> {
+    if text
+        .split(|it: char| !it.is_alphabetic())
+        .any(|unit| matches!(unit, "M" | "month" | "months"))
+    {
+        return Err(format!(
+            "{text}: months differ in length; write `month` for the calendar month, or `30d` for 30 days"
+        ));
+    }
+    let window_ms = match text.chars().all(char::is_alphabetic) {
+        // `d` is rejected, because it could stand for `1d` or for the calendar `day`.
+        true => duration::parse_ms(&format!("1{text}")).ok().filter(|ms| *ms < duration::DAY_MS),
+        false => Some(duration::parse_ms(text)?),
+    };
+    window_ms.filter(|ms| WindowMs::new(*ms).is_ok()).ok_or_else(|| {
+        format!("{text}: a window must be 1ms to 400days, second, minute, hour, day, week, month or year")
+    })
 }
 
 /// The limits of one check: 1 to [`CHECK_LIMITS_MAX`] limits, whose names, if any, are unique.
@@ -872,6 +893,28 @@ mod tests {
         ] {
             let error = read(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_window_can_be_a_bare_unit_but_not_a_number_of_months() {
+        for (text, window_ms) in [
+            ("10/s", 1000),
+            ("10/second", 1000),
+            ("10/m", 60_000),
+            ("10/minute", 60_000),
+            ("10/hour", 3_600_000),
+            ("10/1day", 86_400_000),
+        ] {
+            assert_eq!(text.parse(), Ok(Limit::new(10, window_ms)), "{text}");
+        }
+        assert_eq!("10/day".parse::<Limit>().unwrap().period, Some(Period::Day));
+        for text in ["10/1month", "10/1M", "10/M", "10/3months", "10/1month 2days"] {
+            let error = text.parse::<Limit>().unwrap_err();
+            assert!(error.contains("`month`") && error.contains("`30d`"), "{text}: {error}");
+        }
+        for text in ["10/d", "10/weeks", "10/", "10/us"] {
+            assert!(text.parse::<Limit>().is_err(), "{text}");
         }
     }
 }

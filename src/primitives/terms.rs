@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use schemars::JsonSchema;
+use serde::de::{Deserializer, Error};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::bounded::{Name, Requests, TimeMs};
 use crate::bounds::ALERTS_MAX;
-use crate::calendar::BillingPeriod;
+use crate::calendar::{BillingPeriod, TimeZone};
 use crate::limit::{Algorithm, Burst, Limit, Percent};
+use crate::present::{not_empty, not_null};
 
 /// Changes of a policy's limits, by [`Limit::key`].
 pub type LimitChanges = BTreeMap<String, LimitChange>;
@@ -119,6 +121,12 @@ impl LimitChange {
                     change.alert_percents.get_or_insert_default();
                     change.alert_remaining.get_or_insert_default();
                 }
+                // Otherwise `10,000` would be the amount 0.
+                _ if change.requests.is_some() && parse_amount(part).is_ok() => {
+                    return Err(format!(
+                        "{text:?}: expected one amount, without thousands separators"
+                    ));
+                }
                 _ => change.requests = Some(parse_amount(part)?),
             }
         }
@@ -213,8 +221,8 @@ impl Terms {
     }
 }
 
-/// Sets or removes some terms of an identifier, atomically. Null and omitted fields change nothing, and neither does
-/// repeating the request.
+/// Sets or removes some terms of an identifier, atomically. Omitted fields change nothing, and neither does repeating the
+/// request. To remove a term, list it in `remove`: null is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields, example = json!({"type": "api", "identifier": "acme", "overrides": {"calls": {"requests": 600}}}))]
@@ -224,25 +232,75 @@ pub struct TermsChange {
     /// The identifier.
     pub identifier: Name,
     /// The plan that applies from now on.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Name")]
     pub plan: Option<Name>,
     /// The change of plan that takes effect later. It replaces the one that is pending.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "NewPendingPlan")]
     pub pending_plan: Option<NewPendingPlan>,
-    /// Overrides, by limit name. Each replaces the previous override of its limit. Requires the scope `admin`.
-    #[serde(default)]
+    /// Overrides, by limit name. Each replaces the previous override of its limit.
+    #[serde(default, deserialize_with = "not_empty")]
+    #[schemars(extend("minProperties" = 1), transform = remove_default)]
     pub overrides: LimitChanges,
-    /// Blocks the identifier. Requires the scope `admin`.
+    /// Blocks the identifier.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Block")]
     pub block: Option<Block>,
     /// When the identifier's calendar periods begin. An omitted field keeps its value.
+    #[serde(default, deserialize_with = "BillingPeriodChange::deserialize_opt")]
+    #[schemars(with = "BillingPeriodChange")]
     pub billing_period: Option<BillingPeriod>,
-    /// The terms to remove. Removing `block` requires the scope `admin`.
-    #[serde(default)]
+    /// The terms to remove.
+    #[serde(default, deserialize_with = "not_empty")]
+    #[schemars(length(min = 1), transform = remove_default)]
     pub remove: Vec<Term>,
-    /// The names of the limits whose overrides are removed. Requires the scope `admin`.
-    #[serde(default)]
+    /// The names of the limits whose overrides are removed.
+    #[serde(default, deserialize_with = "not_empty")]
+    #[schemars(length(min = 1), transform = remove_default)]
     pub remove_overrides: Vec<Name>,
     /// Confirms that a change of the billing period ends an open period of a metered limit, and starts a new allowance.
     #[serde(default)]
     pub confirm: bool,
+}
+
+/// Removes the empty default from the schema of a field that must not be empty.
+fn remove_default(schema: &mut schemars::Schema) {
+    schema.remove("default");
+}
+
+/// A change of when the calendar periods of an identifier begin. An omitted field keeps its value.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(deny_unknown_fields, extend("minProperties" = 1))]
+struct BillingPeriodChange {
+    /// A whole second at which one period begins, in ms since the Unix epoch.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "TimeMs")]
+    anchor_time: Option<TimeMs>,
+    /// The time zone, such as `Europe/Berlin`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "String")]
+    time_zone: Option<TimeZone>,
+}
+
+impl BillingPeriodChange {
+    /// Deserializes the change into a [`BillingPeriod`], whose own JSON would accept null and then ignore it.
+    fn deserialize_opt<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<BillingPeriod>, D::Error> {
+        if !deserializer.is_human_readable() {
+            return Option::deserialize(deserializer);
+        }
+        match not_null(deserializer)? {
+            None | Some(Self { anchor_time: None, time_zone: None }) => {
+                Err(D::Error::custom("must not be empty: give anchorTime, timeZone or both"))
+            }
+            Some(Self { anchor_time, time_zone }) => {
+                Ok(Some(BillingPeriod { anchor_time: anchor_time.map(TimeMs::get), time_zone }))
+            }
+        }
+    }
 }
 
 /// A request for a change of plan that takes effect later.
@@ -254,6 +312,8 @@ pub struct NewPendingPlan {
     pub plan: Option<Name>,
     /// When it takes effect, in ms since the Unix epoch; by default at the end of the current period. A time within
     /// the last 35 days takes effect at once.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "TimeMs")]
     pub time: Option<TimeMs>,
 }
 
@@ -354,5 +414,10 @@ mod tests {
         ] {
             assert!(validate(text).unwrap_err().contains(part), "{text}");
         }
+    }
+
+    #[test]
+    fn an_amount_with_a_thousands_separator_is_rejected() {
+        assert!(LimitChange::parse("tokens=10,000").unwrap_err().contains("one amount"));
     }
 }

@@ -7,8 +7,12 @@ use tallykeep_primitives::bounds::{
     OBJECT_NAME_BYTES_MAX,
 };
 
-/// Maximum number of limiters whose denials a node counts for the `tallykeep objects top` command.
-pub const TOP_LIMITERS: usize = 2048;
+/// Maximum number of limiters whose denials a node remembers.
+pub const TOP_LIMITERS: usize = 4096;
+/// Maximum number of causes of denials, each a limit and a reason, that a node remembers for one limiter.
+pub const DENIAL_CAUSES_MAX: usize = 4;
+/// Maximum number of causes of denials that a node lists for one identifier.
+pub const DENIALS_LISTED_MAX: usize = 100;
 /// Maximum number of quota warnings that a node keeps in memory.
 pub const QUOTA_WARNINGS_MAX: usize = 1024;
 /// How long an object near its quota is reported after it was last written.

@@ -41,11 +41,11 @@ use tokio::time::Instant;
 
 pub use file::NodeFile;
 pub use leader::{LeaderQueue, SubmitError};
-pub use top_k::LimiterDenials;
+pub use top_k::{Denials, LimiterDenials};
 
 use tallykeep_machine::{
-    Check, Command, IdempotencyKey, NamespaceId, NewEntry, Operation, OperationResult, Outcome,
-    Settings, SettingsRecord,
+    Check, Command, IdempotencyKey, NamespaceId, NewEntry, ObjectRef, Operation, OperationResult,
+    Outcome, Settings, SettingsRecord,
 };
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -201,6 +201,11 @@ impl Proposer {
         limit: usize,
     ) -> (u64, Vec<LimiterDenials>) {
         self.top.most_denied(namespace, limit, self.node.now_ms())
+    }
+
+    /// Returns the denials of an identifier that this node has sent and still remembers, with their limiters, newest first.
+    pub fn find_denials(&self, identifier: &str) -> Vec<(ObjectRef, Denials)> {
+        self.top.find_denials(identifier)
     }
 
     /// Returns the namespaces that were near a quota in the last hour. The value is true if a quota has recently

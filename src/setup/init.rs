@@ -181,7 +181,7 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
     let cluster = service::start(&machine, &settings, "readyz", token.trim()).await?;
     let mut commands = String::new();
     for _ in 1..args.nodes {
-        let command =
+        let (command, _) =
             cluster.create_join_command(&NewJoinToken { replaces: None, ttl_ms: None }).await?;
         commands += &format!("  {command}\n\n");
     }

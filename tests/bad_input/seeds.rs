@@ -138,7 +138,7 @@ fn all_seeds() -> Vec<Seed> {
 /// A `/terms` request body that uses every per-customer setting.
 const TERMS: &str = r#"{"type":"wix","identifier":"a","plan":"pro","pendingPlan":{"plan":null,"time":3000},
 "overrides":{"tokens":{"requests":7,"alertRemaining":[0],"expiresTime":2000}},"block":{"expiresTime":1100},
-"billingPeriod":{"anchorTime":1000},"remove":[],"removeOverrides":["day"],"confirm":true}"#;
+"billingPeriod":{"anchorTime":1000},"removeOverrides":["day"],"confirm":true}"#;
 
 /// Returns the generated seed inputs for the URL and JSON parsers. These parsers also have
 /// handwritten seed inputs, which exist only as files in `fuzz/corpus`.
@@ -368,6 +368,7 @@ fn messages() -> Vec<Seed> {
     add("headed", reply(HEAD.kind()), encoded(&"a checkpoint"));
     let copies = encoded(&tallykeep_api_types::Erasure::default());
     add("copies", reply(tallykeep_http::calls::COPIES.kind()), copies);
+    add("denials", tallykeep_http::calls::DENIALS.kind(), encoded(&"acme"));
     add("cosign", COSIGN.kind(), encoded(&head_request));
     add("cosigned", reply(COSIGN.kind()), encoded(&(Some([1u8; 32]), Some(vec![2u8; 76]))));
     add("log-key", LOG_KEY.kind(), encoded(&vec![[3u8; 32]]));

@@ -68,9 +68,12 @@ async fn rejections_by_the_cluster_are_reported(cluster: &TestCluster) {
     for (arguments, reason) in [
         (&["check", &long, "--limit", "1/1s"][..], "identifier: "),
         (&["log", "--type", "", "--action", "a"], "type must"),
-        (&["query", "--since", "2", "--until", "1"], "startTime 2 is after endTime 1"),
+        (
+            &["query", "--since", "20000000002", "--until", "20000000001"],
+            "startTime 20000000002 is after endTime 20000000001",
+        ),
         (&["query", "--cursor", "nonsense"], "cursor"),
-        (&["export", "--since", "2", "--until", "1"], "startTime"),
+        (&["export", "--since", "20000000002", "--until", "20000000001"], "startTime"),
         (&["reset", "u", "--binding", "NOBODY", "--object", "o"], "no binding \"NOBODY\""),
         (&["query", "--binding", "RATE_LIMITER", "--object", "o"], "no such route"),
     ] {

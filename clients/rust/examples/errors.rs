@@ -4,7 +4,7 @@ use tallykeep_client::{Check, Client};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Where nobody listens.
     let client = Client::from_env()?;
-    let call = client.with_idempotency_key("order-17")?;
+    let call = client.with_idempotency_key("order-17;ttl=300")?;
     let error = call.charge(Check::new("1.2.3.4", "api").cost(20), None).await.unwrap_err();
     println!("{:?}, outage: {}", error.kind(), error.is_outage());
 

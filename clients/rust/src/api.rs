@@ -23,6 +23,14 @@ fn customer(identifier: &str) -> Result<String> {
     Ok(outside::identifier(identifier).into_owned())
 }
 
+/// Removes the null fields of an object, which stand for omitted arguments. The cluster would reject them.
+pub(crate) fn omit_nulls(mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    object
+}
+
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -58,13 +66,11 @@ impl Api {
         Request::post(path, body).parameters([("binding", self.limiter_binding.clone())])
     }
 
-    /// Builds a request about one identifier. Null fields of the object `body` are omitted.
+    /// Builds a request about one identifier. `body` is a JSON object.
     pub(crate) fn post(&self, path: &[&str], identifier: &str, mut body: Value) -> Result<Request> {
         check_type(body["type"].as_str())?;
         body["identifier"] = customer(identifier)?.into();
-        if let Some(fields) = body.as_object_mut() {
-            fields.retain(|_, value| !value.is_null());
-        }
+
         Ok(self.limiter_request(path, json(&body)))
     }
 

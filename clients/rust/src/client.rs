@@ -9,6 +9,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::api::omit_nulls;
 use crate::api::{self, Kind};
 use crate::background::PendingItem;
 use crate::batch::{self, Outcome};
@@ -329,7 +330,7 @@ impl Client {
         check.cost.validate("cost")?;
         let mut charge = json!(check);
         charge["time"] = time_ms.into();
-        self.send_item(Kind::Charges, json(&charge)).await?.response.decision()
+        self.send_item(Kind::Charges, json(&omit_nulls(charge))).await?.response.decision()
     }
 
     /// Waits until everything that the client sends in the background is delivered: commits, releases, the entries of
@@ -434,7 +435,8 @@ impl Client {
     /// Refunds requests that a check or a charge has counted, but never more than were counted. Window boundaries do
     /// not change.
     ///
-    /// `amount` is a number for all limits, or one for each limit name, such as `[("tokens", 300)]`. Unlisted limits
+    /// `amount` is a number for each limit name, such as `[("tokens", 300)]`, or one number for all limits, of which at most
+    /// one may have metered usage. Unlisted limits
     /// are not refunded. Metered limits are refunded only if the token has the scope `billing`. `time_ms` is when the
     /// usage happened, up to 35 days ago. Only the metered limits of the policy are then refunded.
     ///
@@ -450,7 +452,7 @@ impl Client {
         let type_ = type_.into();
         let amount = amount.into();
         amount.validate("amount")?;
-        let body = json!({"type": type_, "amount": amount, "time": time_ms});
+        let body = omit_nulls(json!({"type": type_, "amount": amount, "time": time_ms}));
         self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?.json()
     }
 
@@ -469,7 +471,7 @@ impl Client {
         let identifier = outside::identifier(identifier);
         let type_ = type_.into();
         self.calls.local.counts().reset(type_, &identifier, limit);
-        let body = json!({"type": type_, "limit": limit});
+        let body = omit_nulls(json!({"type": type_, "limit": limit}));
         let response = self.call(&self.calls.api.post(&["reset"], &identifier, body)?).await?;
         match response.json::<Value>()?["success"] {
             Value::Bool(true) => Ok(()),

@@ -47,9 +47,12 @@ pub struct Filter {
     /// The ids of the tokens that logged the entries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub written_by: Option<Vec<String>>,
-    /// A text that one of the entry's string values must contain. Case matters.
+    /// A text that one of the entry's strings or numbers must contain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub contains: Option<String>,
+    /// Whether `contains` ignores case.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_case: bool,
     /// Strings, numbers or booleans, by their paths in `details` or in further fields, such as `order.id`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Vec<Value>>,
@@ -92,6 +95,7 @@ mod tests {
             filter: Filter {
                 written_by: None,
                 contains: None,
+                ignore_case: false,
                 start_time_ms: Some(1),
                 end_time_ms: Some(2),
                 type_: text("t"),

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::api::Kind;
+use crate::api::omit_nulls;
 use crate::calls::{Calls, RESEND_PAUSE};
 use crate::check::Check;
 use crate::error::{Error, Result};
@@ -165,7 +166,7 @@ impl Settlement {
             Action::Release => json!({"action": "release"}),
         };
         item["reservation"] = self.location.id().into();
-        item
+        omit_nulls(item)
     }
 }
 

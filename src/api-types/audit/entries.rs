@@ -4,7 +4,7 @@
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
-use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::bounded::EntryTimeMs;
 
 /// An entry for the audit log. The server rejects it only if `type` or `action` is missing, empty or not a string.
 /// Values that cannot be stored verbatim are altered, and the entry lists the changes in `altered`. The server sets
@@ -30,8 +30,8 @@ pub struct LogEntry {
     /// Further details. Usually an object.
     #[serde(default)]
     pub details: Value,
-    /// The customer that owns the entry. A token that is bound to a tenant sets this field. Unless the value is a
-    /// string of 1 to 512 bytes without control characters, the entry belongs to no tenant.
+    /// The customer that owns the entry. A token that is bound to a tenant sets this field. Unless the value is an
+    /// integer, or a string of 1 to 512 bytes without control characters, the entry belongs to no tenant.
     #[serde(default)]
     pub tenant: Value,
 }
@@ -45,7 +45,7 @@ pub struct ImportedEntry {
     #[schemars(regex(pattern = r"^[A-Za-z0-9_-]{1,64}$"))]
     pub id: String,
     /// The entry's time, which is kept, in ms since the Unix epoch.
-    pub timestamp: TimeMs,
+    pub timestamp: EntryTimeMs,
     /// The entry's fields other than `id` and `timestamp`.
     #[serde(flatten)]
     pub entry: LogEntry,

@@ -1,7 +1,7 @@
 //! The audit entry filters that several request bodies share.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
-use serde::{Deserialize, Deserializer};
+
 use serde_json::value::RawValue;
 
 use tallykeep_primitives::bounded::{Name, TimeMs};
@@ -21,6 +21,8 @@ pub struct RawFilter<'a> {
     pub details: Option<&'a RawValue>,
     /// The substring to search for.
     pub contains: Option<&'a RawValue>,
+    /// Whether `contains` ignores case.
+    pub ignore_case: bool,
 }
 
 /// Declares a request body with the filter fields, followed by its own fields. `#[serde(flatten)]` would hide unknown
@@ -30,47 +32,50 @@ macro_rules! with_filter {
         $(#[$attribute])*
         pub struct $name<$a> {
             /// Only entries from this time on, in ms since the Unix epoch.
-            #[serde(default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            #[serde(default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(with = "tallykeep_primitives::bounded::TimeMs")]
             pub start_time: Option<tallykeep_primitives::bounded::TimeMs>,
             /// Only entries up to and including this time, in ms since the Unix epoch. It must not be before `startTime`.
-            #[serde(default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            #[serde(default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(with = "tallykeep_primitives::bounded::TimeMs")]
             pub end_time: Option<tallykeep_primitives::bounded::TimeMs>,
             /// Only entries with this `type`, or with one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            #[serde(borrow, default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub r#type: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `action`, or with one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            #[serde(borrow, default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub action: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `userId`, or with any `userId` in this list. Both the original value and the
             /// altered, stored value match.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            #[serde(borrow, default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(schema_with = "crate::audit::filter::scalars_schema")]
             pub user_id: Option<&$a serde_json::value::RawValue>,
             /// Only entries with this `ip`, or with any `ip` in this list. Both the original value and the altered,
             /// stored value match.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            #[serde(borrow, default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(schema_with = "crate::audit::filter::scalars_schema")]
             pub ip: Option<&$a serde_json::value::RawValue>,
             /// Only entries of this tenant, or of one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            #[serde(borrow, default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(schema_with = "crate::audit::filter::names_schema")]
             pub tenant: Option<&$a serde_json::value::RawValue>,
             /// Only entries that were logged with the token that has this id, or with one of these.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            #[serde(borrow, default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(schema_with = "crate::audit::filter::strings_schema")]
             pub written_by: Option<&$a serde_json::value::RawValue>,
-            /// Only entries with a string value that contains this text, of 1 to 512 bytes. Case matters.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            /// Only entries with a string or a number that contains this text, of 1 to 512 bytes.
+            #[serde(borrow, default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(with = "String", length(min = 1, max = 512))]
             pub contains: Option<&$a serde_json::value::RawValue>,
+            /// Whether `contains` ignores case. All other filters match exactly.
+            #[serde(default)]
+            pub ignore_case: bool,
             /// Only entries that have, at each of these paths, this value or one of these values. A path starts in `details`
             /// or in a further field of the entry, and leads through every element of an array. For example:
-            /// `{"order.id":17,"status":["paid","sent"]}`.
-            #[serde(borrow, default, deserialize_with = "crate::audit::filter::deserialize_present")]
+            /// `{"order.id":17,"status":["paid","sent"]}`. `17` and `"17"` match each other.
+            #[serde(borrow, default, deserialize_with = "tallykeep_primitives::present::not_null")]
             #[schemars(schema_with = "crate::audit::filter::details_schema")]
             pub details: Option<&$a serde_json::value::RawValue>,
             $($fields)*
@@ -85,20 +90,13 @@ macro_rules! with_filter {
                     texts: [self.r#type, self.action, self.user_id, self.ip, self.tenant, self.written_by],
                     details: self.details,
                     contains: self.contains,
+                    ignore_case: self.ignore_case,
                 }
             }
         }
     };
 }
 pub(crate) use with_filter;
-
-/// Deserializes a field that is present, and rejects `null` unless `T` accepts it. Treating `null` as a missing field
-/// would make a filter match more entries.
-pub(crate) fn deserialize_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    deserializer: D,
-) -> Result<Option<T>, D::Error> {
-    T::deserialize(deserializer).map(Some)
-}
 
 pub(crate) fn strings_schema(_: &mut SchemaGenerator) -> Schema {
     one_or_many_schema(json_schema!({"type": "string", "minLength": 1}))
@@ -109,7 +107,9 @@ pub(crate) fn scalars_schema(_: &mut SchemaGenerator) -> Schema {
 }
 
 pub(crate) fn names_schema(generator: &mut SchemaGenerator) -> Schema {
-    one_or_many_schema(Name::json_schema(generator))
+    let mut tenant = Name::json_schema(generator);
+    tenant.insert("type".to_owned(), serde_json::json!(["string", "integer"]));
+    one_or_many_schema(tenant)
 }
 
 pub(crate) fn details_schema(_: &mut SchemaGenerator) -> Schema {
@@ -118,7 +118,7 @@ pub(crate) fn details_schema(_: &mut SchemaGenerator) -> Schema {
         "if": {"type": "object"},
         "then": {
             "minProperties": 1, "maxProperties": FILTER_PATHS_MAX,
-            "propertyNames": {"pattern": r"^[^.]+(\.[^.]+)*$", "maxLength": NAME_BYTES_MAX},
+            "propertyNames": {"pattern": r"^([^./!<>]|[^./][\s\S]*[^.!<>])$", "maxLength": NAME_BYTES_MAX},
             "additionalProperties": one_or_many_schema(json_schema!({"type": ["string", "number", "boolean"]})),
         },
         "else": false,

@@ -34,7 +34,7 @@ with_filter! {
     #[schemars(deny_unknown_fields, example = json!({"type": "login", "by": "action", "intervalMs": 3_600_000}))]
     pub struct Count<'a> {
         /// Group the counts by this field: the name of a filter, such as `userId`, or `details.` followed by a path.
-        #[schemars(pattern(r"^(type|action|userId|ip|tenant|details(\.[^.]+)+)$"))]
+        #[schemars(pattern(r"^(type|action|userId|ip|tenant|writtenBy|details\.([^./!<>]|[^./][\s\S]*[^.!<>]))$"))]
         pub by: Option<String>,
         /// Group the counts by intervals of this length, in ms. Intervals are aligned to the Unix epoch.
         pub interval_ms: Option<Integer<1, TIME_MS_MAX>>,

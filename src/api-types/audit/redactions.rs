@@ -6,10 +6,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use tallykeep_primitives::bounded::{Integer, Name, TimeMs};
+use tallykeep_primitives::bounded::{EntryTimeMs, Integer, Name};
 use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
+use tallykeep_primitives::present::not_null;
 
-use super::filter::{deserialize_present, with_filter};
+use super::filter::with_filter;
 
 /// An audit entry whose text is to be removed. Its id and its time stay, and all proofs remain valid.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -18,8 +19,9 @@ pub struct NewRedaction {
     /// The entry's id.
     pub id: Name,
     /// The entry's timestamp, in ms since the Unix epoch. Required if tallykeep did not generate the id.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub timestamp: Option<TimeMs>,
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "EntryTimeMs")]
+    pub timestamp: Option<EntryTimeMs>,
     /// A human-readable reason. It is stored in the admin audit log.
     pub reason: Name,
 }
@@ -51,11 +53,11 @@ with_filter! {
     #[schemars(deny_unknown_fields, example = json!({"userId": "alice@example.com", "reason": "erasure request 17", "dryRun": true}))]
     pub struct FilteredRedaction<'a> {
         /// The binding whose logs are searched; by default the one that `/log` writes to.
-        #[serde(default, deserialize_with = "deserialize_present")]
+        #[serde(default, deserialize_with = "not_null")]
         #[schemars(with = "Name")]
         pub binding: Option<Name>,
         /// Only entries of the log with this name; by default, entries of all daily and named logs.
-        #[serde(default, deserialize_with = "deserialize_present")]
+        #[serde(default, deserialize_with = "not_null")]
         #[schemars(with = "Name")]
         pub log: Option<Name>,
         /// A human-readable reason. It is stored in the admin audit log, so it must not name the person whose data is

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use tallykeep_primitives::bounded::Integer;
+use tallykeep_primitives::present::not_null;
 
 use crate::Member;
 use crate::bounds::{JOIN_SECRET_BYTES_MIN, JOIN_TOKEN_TTL_MS_MAX};
@@ -22,8 +23,12 @@ pub type JoinTtlMs = Integer<1, JOIN_TOKEN_TTL_MS_MAX>;
 #[schemars(rename = "JoinTokenRequest", deny_unknown_fields, example = json!({"ttlMs": 600_000}))]
 pub struct NewJoinToken {
     /// The id of the node that the new one replaces.
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
     pub replaces: Option<u64>,
     /// How long the token is valid, in ms. By default, one hour.
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "JoinTtlMs")]
     pub ttl_ms: Option<JoinTtlMs>,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
 use tallykeep_primitives::bounded::{Integer, Name};
@@ -11,8 +11,7 @@ use tallykeep_primitives::bounds::{
     KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, OBJECT_MAX_BYTES_MIN, RETENTION_MS_MAX,
     RETENTION_MS_MIN,
 };
-
-use crate::audit::filter::deserialize_present;
+use tallykeep_primitives::present::{not_empty, not_null};
 
 /// The largest integer that all JSON parsers represent exactly.
 const COUNT_MAX: u64 = (1 << 53) - 1;
@@ -74,41 +73,54 @@ pub struct Quota {
 #[schemars(deny_unknown_fields, example = json!({"quotas": {"RATE_LIMITER": {"objectsMax": 50_000_000}}}))]
 pub struct SettingsChange {
     /// How long audit entries are kept, in ms. A shorter time needs `confirm`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "RetentionMs")]
     pub retention_ms: Option<RetentionMs>,
     /// How long usage statements are kept, in ms. A shorter time needs `confirm`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "RetentionMs")]
     pub usage_retention_ms: Option<RetentionMs>,
     /// Whether the retention periods are locked, so that they can only be increased. Locking cannot be undone, so it
     /// needs `confirm`. Each later change of a locked retention also needs `confirm`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
     pub retention_locked: Option<bool>,
     /// The location of the archive: `file:///directory` or `s3://bucket/prefix`. Null disables the archive, which needs
     /// `confirm`.
-    #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
     pub archive_url: Option<Option<Name>>,
     /// How long responses are stored for new idempotency keys, in ms.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "KeyRetentionMs")]
     pub idempotency_retention_ms: Option<KeyRetentionMs>,
     /// The maximum number of responses that are stored for idempotency keys.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "ResponsesMax")]
     pub idempotency_responses_max: Option<ResponsesMax>,
     /// Changes of quotas, by binding.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(deserialize_with = "not_empty", skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("minProperties" = 1))]
     pub quotas: BTreeMap<String, QuotaChange>,
     /// Confirms an irreversible change. It takes effect only with the settings' `revision` in `If-Match`.
     pub confirm: bool,
 }
 
 /// A change to a binding's quota. Omitted fields keep their values.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 #[schemars(deny_unknown_fields)]
 pub struct QuotaChange {
     /// The maximum size of an object, in bytes; null for no limit.
-    #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
     pub object_max_bytes: Option<Option<ObjectMaxBytes>>,
     /// The maximum number of objects; null for no limit.
-    #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
     pub objects_max: Option<Option<ObjectsMax>>,
+}
+
+/// Deserializes a setting that null turns off. Null becomes `Some(None)`, so that it differs from an omitted field.
+fn keep_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<Option<T>>, D::Error> {
+    Option::deserialize(deserializer).map(Some)
 }

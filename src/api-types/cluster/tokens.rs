@@ -6,9 +6,9 @@ use serde_json::json;
 
 use tallykeep_primitives::bounded::{Integer, Name};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
+use tallykeep_primitives::present::{not_empty, not_null};
 use tallykeep_primitives::scopes::Scopes;
 
-use crate::audit::filter::deserialize_present;
 use crate::bounds::{TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_RESTRICTIONS_MAX, TOKEN_TTL_MS_MAX};
 
 /// How long a token is valid, in ms.
@@ -27,27 +27,26 @@ pub struct NewToken {
     pub name: Name,
     /// The scopes of the token.
     pub scopes: Scopes,
-    /// The bindings that the token is limited to. If empty, it is valid for all bindings.
-    #[serde(default)]
-    #[schemars(length(max = TOKEN_RESTRICTIONS_MAX))]
+    /// The bindings that the token is limited to. By default, it is valid for all bindings.
+    #[serde(default, deserialize_with = "not_empty", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(min = 1, max = TOKEN_RESTRICTIONS_MAX))]
     pub bindings: Vec<String>,
-    /// The token is limited to objects whose names have one of these prefixes. If empty, it is
-    /// valid for all objects.
-    #[serde(default)]
-    #[schemars(length(max = TOKEN_RESTRICTIONS_MAX), inner(length(min = 1, max = OBJECT_NAME_BYTES_MAX)))]
+    /// The token is limited to objects whose names have one of these prefixes. By default, it is valid for all objects.
+    #[serde(default, deserialize_with = "not_empty", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(min = 1, max = TOKEN_RESTRICTIONS_MAX), inner(length(min = 1, max = OBJECT_NAME_BYTES_MAX)))]
     pub name_prefixes: Vec<String>,
     /// Binds the token to this tenant: it only writes and reads the audit entries of that tenant. Only for the scopes
     /// `log`, `read` and `verify`. With `verify`, it can also download the ledger.
-    #[serde(
-        default,
-        deserialize_with = "deserialize_present",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Name")]
     pub tenant: Option<Name>,
     /// How long the token is valid, in ms. By default it never expires.
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "TtlMs")]
     pub ttl_ms: Option<TtlMs>,
     /// How many requests per second each node accepts with the token. By default there is no limit.
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "RequestsPerSecond")]
     pub requests_per_second: Option<RequestsPerSecond>,
 }
 

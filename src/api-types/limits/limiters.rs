@@ -10,6 +10,7 @@ use tallykeep_primitives::bounded::{Name, TimeMs, TtlMs};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
+use tallykeep_primitives::present::not_null;
 use tallykeep_primitives::usage::Returned;
 
 use crate::{Plan, Problem};
@@ -25,9 +26,13 @@ pub struct Check {
     /// The type of the limiter.
     pub r#type: Option<Name>,
     /// One or more limits: a check is counted in all of them, or in none. By default the policy of the `type` applies.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Limits")]
     pub config: Option<Limits>,
     /// The number of requests that the check counts as; 1 by default. A JSON object specifies a cost for each limit
     /// name. A check with cost 0 counts nothing, and only returns the limiter's state.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Cost")]
     pub cost: Option<Cost>,
 }
 
@@ -38,13 +43,21 @@ pub struct Charge {
     /// The subject whose requests are counted, as in `/check`.
     pub identifier: Name,
     /// The type of the limiter, as in `/check`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Name")]
     pub r#type: Option<Name>,
     /// One or more limits, as in `/check`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Limits")]
     pub config: Option<Limits>,
     /// The cost, as in `/check`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Cost")]
     pub cost: Option<Cost>,
     /// When the usage happened, in ms since the Unix epoch, up to 35 days ago. The charge then counts only in the
     /// metered limits of the policy, in the period of that time.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "TimeMs")]
     pub time: Option<TimeMs>,
 }
 
@@ -57,6 +70,8 @@ pub struct Reset {
     /// The type of the limiter.
     pub r#type: Option<Name>,
     /// The name of the only limit to reset; by default all unmetered limits. A metered limit cannot be reset.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Name")]
     pub limit: Option<Name>,
     /// Accepted and ignored, because callers may send the body of their check.
     #[schemars(skip)]
@@ -259,20 +274,34 @@ pub struct AtomicDecision {
 }))]
 pub struct Reserve {
     /// The subject whose requests are counted, as in `/check`. Required without `checks`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Name")]
     pub identifier: Option<Name>,
     /// The type of the limiter, as in `/check`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Name")]
     pub r#type: Option<Name>,
     /// One or more limits, as in `/check`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Limits")]
     pub config: Option<Limits>,
     /// The estimated cost of the request, in the same form as in `/check`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Cost")]
     pub cost: Option<Cost>,
     /// Several checks instead of one. All are counted, or none.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Vec<Check>")]
     #[schemars(length(min = 1, max = 16))]
     pub checks: Option<Vec<Check>>,
     /// The time until the reservation expires, in ms; 60000 by default. The server may round this duration up by at
     /// most 12.5%.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "TtlMs")]
     pub ttl_ms: Option<TtlMs>,
     /// What happens when the reservation expires: `release` (the default) or `charge`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "OnExpiry")]
     pub on_expiry: Option<OnExpiry>,
 }
 
@@ -315,6 +344,8 @@ pub struct Settlement {
     /// How the reservation ends.
     pub action: SettlementAction,
     /// Only for a commit: the actual cost, as in `/reservations/{reservation}/commit`.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Cost")]
     pub cost: Option<Cost>,
     /// Only for a commit: whether the work failed, as in `/reservations/{reservation}/commit`.
     #[serde(default)]
@@ -353,6 +384,8 @@ pub enum SettleResult {
 pub struct Commit {
     /// The actual cost of the request; by default the reserved cost. A JSON object specifies a cost for each limit
     /// name, and can name only limits that were reserved. Omitted limits are charged the reserved cost.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "Cost")]
     pub cost: Option<Cost>,
     /// Whether the work failed. Metered limits, and those that the reserved cost names, then default to a cost of 0.
     #[serde(default)]
@@ -366,6 +399,8 @@ pub struct Commit {
 pub struct Extend {
     /// The time from now until the reservation expires, in ms. The server may round this duration up by at most 12.5%.
     /// Without it, the reservation is renewed for its original `ttlMs`, but never shortened.
+    #[serde(default, deserialize_with = "not_null")]
+    #[schemars(with = "TtlMs")]
     pub ttl_ms: Option<TtlMs>,
 }
 
@@ -417,13 +452,17 @@ pub struct Refund {
     /// The identifier whose counts are reduced.
     pub identifier: Name,
     /// The type of the limiter.
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Name")]
     pub r#type: Option<Name>,
     /// The number of requests to refund in each limit. A JSON object specifies an amount for each limit name. Omitted
-    /// limits refund nothing. Metered limits are refunded only if the token has the scope `billing`.
+    /// limits refund nothing. Metered limits are refunded only if the token has the scope `billing`. A single number is
+    /// rejected if it would lower several of them.
     pub amount: Cost,
     /// When the refunded usage happened, in ms since the Unix epoch, up to 35 days ago. Only the metered limits are then
     /// refunded, in the period of that time. Requires the scope `billing`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "TimeMs")]
     pub time: Option<TimeMs>,
 }
 
@@ -487,6 +526,50 @@ pub struct LimitCount {
     /// The available prepaid credits, which `remaining` includes. Present only for a metered limit with a `period`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<u64>,
+    /// The cost that open reservations hold, which `count` includes. Present only for a metered limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<u64>,
+}
+
+/// The denials of one identifier that the nodes remember.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Denials {
+    /// The denials, newest first.
+    pub denials: Vec<Denial>,
+    /// The nodes that did not respond, and whose denials are missing.
+    pub unreachable_nodes: Vec<u64>,
+}
+
+/// The requests that one limit has denied for one reason.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"binding": "RATE_LIMITER", "name": "api:acme", "id": crate::cluster::objects::EXAMPLE_ID,
+    "limit": "tokens", "reason": "insufficient_credits", "wouldDeny": false, "count": 50,
+    "firstTime": 1_795_441_800_000_u64, "lastTime": 1_795_442_144_218_u64, "cost": 800, "remaining": 100}))]
+pub struct Denial {
+    /// The binding of the limiter's object.
+    pub binding: String,
+    /// The object's name; null if the requests addressed the object by id.
+    pub name: Option<String>,
+    /// The object's id.
+    pub id: String,
+    /// The limit's name; null for a block, an unnamed limit, and a single limit that is neither metered nor soft.
+    pub limit: Option<String>,
+    /// Why the requests were denied.
+    pub reason: DenialReason,
+    /// Whether the requests were allowed, because the limit is soft.
+    pub would_deny: bool,
+    /// The number of requests.
+    pub count: u64,
+    /// The time of the first of them, in ms since the Unix epoch.
+    pub first_time: u64,
+    /// The time of the last of them, in ms since the Unix epoch.
+    pub last_time: u64,
+    /// The cost of the last request.
+    pub cost: u64,
+    /// What remained of the limit at the last request.
+    pub remaining: u64,
 }
 
 /// The limiters that denied the most requests, as counted by one node.

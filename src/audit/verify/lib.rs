@@ -33,7 +33,7 @@ use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tallykeep_primitives::terminal::sanitize;
-use tallykeep_primitives::time;
+use tallykeep_primitives::time::{self, Edge, Time};
 use tallykeep_tlog::{Cosignature, Origin, SignedCheckpoint, TrustPolicy};
 
 use check::Checker;
@@ -60,12 +60,17 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     trust_policy: PathBuf,
     /// Allow entries from before this time to be missing, such as 2026-12-01. Requires the ledger.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text, now_ms(), true))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_past(text, Edge::Start))]
     since: Option<u64>,
     /// Require all entries up to this time, such as 2026-12-31, and allow later ones to be missing. Requires the
     /// ledger.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text, now_ms(), false))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_past(text, Edge::End))]
     until: Option<u64>,
+}
+
+/// Parses a time into ms since the Unix epoch. A duration means "ago".
+fn parse_past(text: &str, edge: Edge) -> Result<u64, String> {
+    Ok(Time::parse(text, edge)?.before(now_ms()))
 }
 
 /// The inclusive time range in which no entry may be missing, in ms since the Unix epoch.

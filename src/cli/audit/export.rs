@@ -37,10 +37,13 @@ pub struct Args {
     /// How to escape CSV cells that a spreadsheet could execute as formulas.
     #[arg(long, value_enum, default_value = "apostrophe-v1")]
     csv_escape: CsvEscape,
+    /// Begin CSV with a byte order mark, which Excel needs to detect UTF-8.
+    #[arg(long)]
+    csv_bom: bool,
     /// Export a whole log (by default the ledger) with everything that `tallykeep verify` needs to check it offline.
     #[arg(
         long,
-        conflicts_with_all = ["format", "csv_escape", "kind", "action", "user", "ip", "tenant", "detail", "since", "until"]
+        conflicts_with_all = ["format", "csv_escape", "csv_bom", "Conditions", "order"]
     )]
     bundle: bool,
     /// Replace the file if it exists.
@@ -89,10 +92,21 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         false => args.format.or_else(|| Format::from_extension(&args.file)).unwrap_or(Format::Json),
     };
     let client_format = format.to_client_format(args.csv_escape != CsvEscape::None);
-    let request = match (args.bundle, args.target.binding.is_some()) {
-        (true, false) => Request::get(["ledger", "tlog", "bundle"]),
-        (true, true) => args.target.route(Request::get(["tlog", "bundle"])),
-        (false, _) => args.target.route(Request::export(client_format, &args.filters.to_filter())?),
+    let request = match (args.bundle, &args.target.binding) {
+        (true, None) => Request::get(["ledger", "tlog", "bundle"]),
+        (true, Some(_)) if args.target.has_object() => {
+            args.target.route(Request::get(["tlog", "bundle"]))
+        }
+        (true, Some(_)) => {
+            return Err(Error::Rejected(
+                "a bundle contains one log: add --object or --object-id".to_owned(),
+            ));
+        }
+        (false, _) => {
+            let export = Request::export(client_format, &args.filters.to_filter())?;
+            args.target
+                .route(export.parameters([("csvBom", args.csv_bom.then(|| "true".to_owned()))]))
+        }
     };
     let bar = progress_bar("{spinner} {bytes}  {bytes_per_sec}  {elapsed}", None);
     let export = Export { client: args.nodes.client()?, request, format: client_format, bar };

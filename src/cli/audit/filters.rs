@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use tallykeep_client::Filter;
 
-use crate::time::{parse_instant, parse_range_end};
+use crate::time::{format_millis, parse_past, parse_past_end};
 
 /// Filter conditions. An entry must meet all of them.
 #[derive(Clone, Debug, clap::Args)]
@@ -30,9 +30,12 @@ pub(crate) struct Conditions {
     /// Match only entries that were logged with the token that has this id.
     #[arg(long, value_name = "TOKEN_ID")]
     written_by: Vec<String>,
-    /// Match only entries with a string value that contains this text. The match is case-sensitive.
+    /// Match only entries with a string or a number that contains this text.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     contains: Option<String>,
+    /// Ignore case in `--contains`.
+    #[arg(long, requires = "contains")]
+    ignore_case: bool,
     /// Match only entries with this value in their details or additional fields, such as `order.status=paid`.
     ///
     /// `17` and `true` match the number or the boolean, and also the string.
@@ -41,10 +44,10 @@ pub(crate) struct Conditions {
     /// Match only entries from this time on.
     ///
     /// The time is a duration before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past)]
     since: Option<u64>,
     /// Match only entries up to this time, in the same formats as `--since`. A date includes that whole day.
-    #[arg(long, value_name = "TIME", value_parser = parse_range_end)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_end)]
     until: Option<u64>,
 }
 
@@ -72,16 +75,6 @@ fn parse_detail(text: &str) -> Result<(String, String), &'static str> {
     Ok((path.to_owned(), value.to_owned()))
 }
 
-/// Parses a boolean or a plain decimal number, but only if formatting the value yields `text` again, apart from zeros at
-/// the end of a fraction. For example, `10.50` is a price, but `0e12345` may be an id, and is not parsed as 0.
-fn parse_scalar(text: &str) -> Option<Value> {
-    let value: Value = text.parse().ok()?;
-    let is_plain = value.is_boolean() || value.is_number() && !text.contains('e');
-    let printed = value.to_string();
-    let zero = |it| it == '0' && text.contains('.');
-    (is_plain && printed.trim_end_matches(zero) == text.trim_end_matches(zero)).then_some(value)
-}
-
 impl Conditions {
     /// Returns the filters as a JSON object without the `order` field.
     pub(crate) fn to_json(&self) -> Value {
@@ -90,12 +83,19 @@ impl Conditions {
         body
     }
 
+    /// Describes the time range in a sentence, if the conditions have one.
+    pub(crate) fn describe_range(&self) -> Option<String> {
+        let since = self.since.map(|ms| format!(" from {}", format_millis(ms))).unwrap_or_default();
+        let until =
+            self.until.map(|ms| format!(" up to {}", format_millis(ms))).unwrap_or_default();
+        self.since.or(self.until).map(|_| format!("The filters select entries{since}{until}."))
+    }
+
     /// Converts the conditions to the client library's filter type.
     pub(crate) fn to_filter(&self) -> Filter {
         let mut details = BTreeMap::<_, Vec<_>>::new();
         for (path, text) in &self.detail {
-            let values = parse_scalar(text).into_iter().chain([json!(text)]);
-            details.entry(path.clone()).or_default().extend(values);
+            details.entry(path.clone()).or_default().push(json!(text));
         }
         let given = |texts: &[String]| (!texts.is_empty()).then(|| texts.to_vec());
         Filter {
@@ -108,6 +108,7 @@ impl Conditions {
             tenant: given(&self.tenant),
             written_by: given(&self.written_by),
             contains: self.contains.clone(),
+            ignore_case: self.ignore_case,
             details,
             ..Filter::default()
         }
@@ -122,25 +123,5 @@ impl Filters {
             Order::Asc => tallykeep_client::Order::Asc,
         };
         Filter { order, ..self.conditions.to_filter() }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_detail_filter_is_parsed_as_a_number_only_if_that_is_lossless() {
-        for text in ["17", "-1.5", "18446744073709551615", "true"] {
-            assert_eq!(parse_scalar(text).unwrap().to_string(), text);
-        }
-        for (text, number) in [("10.50", 10.5), ("99.00", 99.0), ("0.10", 0.1), ("100.0", 100.0)] {
-            assert_eq!(parse_scalar(text), Some(json!(number)), "{text}");
-        }
-        for text in
-            ["0e12345", "1e21", "0.10000000000000000001", "18446744073709551617", " 1", "null"]
-        {
-            assert_eq!(parse_scalar(text), None, "{text}");
-        }
     }
 }

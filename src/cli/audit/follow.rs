@@ -23,7 +23,7 @@ use tallykeep_runtime::partial::PartialFile;
 use super::query::Printer;
 use crate::bounds::{COMMAND_PAGE_ENTRIES, FOLLOW_RETRY_INTERVAL, FOLLOW_WAIT_MAX};
 use crate::nodes::Nodes;
-use crate::terminal::{self, sanitize, to_json};
+use crate::terminal::{self, sanitize, to_body};
 use crate::{Error, errln, write_error};
 
 /// Arguments of `tallykeep query --follow`.
@@ -126,7 +126,7 @@ async fn fetch_page(
     binding: Option<&str>,
     body: &FeedRequest,
 ) -> Result<FeedPage, Error> {
-    let json = to_json(body);
+    let json = to_body(body);
     let binding = [("binding", binding.map(str::to_owned))];
     let request = Request::post(["feed"], json).repeatable().parameters(binding);
     loop {

@@ -9,6 +9,7 @@ use tallykeep_primitives::bounded::{Name, TimeMs};
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::target::parse_segment;
 use crate::terminal::{format_table, to_json};
+use crate::time::{Edge, Time};
 use crate::{Endpoints, Error, out, time};
 
 const PATH: [&str; 2] = ["admin", "legal-holds"];
@@ -37,13 +38,14 @@ enum Command {
         /// Keep entries from this time on. By default, the range has no start.
         ///
         /// The time is a duration before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-        #[arg(long, value_name = "TIME", value_parser = time::parse_instant)]
+        #[arg(long, value_name = "TIME", value_parser = time::parse_past)]
         since: Option<u64>,
-        /// Keep entries up to this time, in the same formats. By default, the range has no end.
+        /// Keep entries with times up to this one. By default, the range has no end.
         ///
-        /// A date includes that whole day.
-        #[arg(long, value_name = "TIME", value_parser = time::parse_range_end)]
-        until: Option<u64>,
+        /// The time is a duration from now (`7years`), a date (UTC) including that whole day, RFC 3339, or ms since the
+        /// Unix epoch. The hold remains in force after this time, until it is released.
+        #[arg(long, value_name = "TIME", value_parser = |text: &str| Time::parse(text, Edge::End))]
+        until: Option<Time>,
     },
     /// Release a hold. Entries that are past their retention then expire within an hour.
     Release {
@@ -62,6 +64,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     match args.command {
         Command::List => {}
         Command::Put { name, reason, since, until } => {
+            let until = time::resolve_future(&client, until).await?;
             let time = |ms: Option<u64>| ms.map(TimeMs::new).transpose().map_err(Error::Rejected);
             let new = NewLegalHold { reason, start_time: time(since)?, end_time: time(until)? };
             let put = Request::put([PATH[0], PATH[1], &name], to_json(&new));

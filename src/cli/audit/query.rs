@@ -7,6 +7,7 @@ use serde_json::value::RawValue;
 
 use tallykeep_api_types::{FeedItem, Page};
 use tallykeep_client::{Query, Request};
+use tallykeep_primitives::altered::Source;
 
 use super::filters::Filters;
 use super::follow::{self, FollowArgs};
@@ -137,7 +138,27 @@ struct Columns {
     action: Option<Box<RawValue>>,
     user_id: Option<Box<RawValue>>,
     ip: Option<Box<RawValue>>,
-    details: Option<Box<RawValue>>,
+}
+
+/// The fields that the column `DETAILS` omits: those with their own column, and those that only the server writes.
+const NOT_IN_DETAILS: [&str; 8] =
+    ["id", "timestamp", "type", "action", "userId", "ip", "writtenBy", "altered"];
+
+/// Returns an entry's details and its further fields as one JSON object. Events from other software have no details, but
+/// keep their fields at the top of the entry.
+fn format_details(entry: &RawValue) -> String {
+    let source = Source::new(entry.get().as_bytes());
+    let mut members = Vec::new();
+    for (name, value) in source.fields().into_iter().flatten() {
+        match (name.trim_matches('"'), value.strip_prefix('{').and_then(|it| it.strip_suffix('}')))
+        {
+            ("details", Some("")) => {}
+            ("details", Some(inner)) => members.push(inner.to_owned()),
+            (name, _) if NOT_IN_DETAILS.contains(&name) => {}
+            _ => members.push(format!("{name}:{value}")),
+        }
+    }
+    format!("{{{}}}", members.join(","))
 }
 
 /// Formats an entry as table cells of at most `width` columns, with control characters escaped.
@@ -150,7 +171,7 @@ fn format_row(entry: &RawValue, width: usize) -> [String; 7] {
     let text = |value: Option<Box<RawValue>>| {
         value.map(|value| serde_json::from_str(value.get()).unwrap_or(value.get().to_owned()))
     };
-    let details = columns.details.map(|details| details.get().to_owned());
+    let details = Some(format_details(entry));
     let [id, kind, action, user, ip] =
         [columns.id, columns.r#type, columns.action, columns.user_id, columns.ip].map(text);
     [timestamp, id, kind, action, user, ip, details]
@@ -201,5 +222,15 @@ mod tests {
         let page = entries(&[&long]);
         assert!(Printer::new_table(false).format_page(&page).ends_with("xxx…\n"));
         assert!(Printer::new_table(true).format_page(&page).ends_with("xxx\"}\n"));
+    }
+
+    #[test]
+    fn the_details_column_includes_the_fields_of_a_shipped_event() {
+        let page = entries(&[
+            r#"{"id":"x","type":"t","details":{},"writtenBy":"0f","eventName":"DeleteBucket","request":{"n":1.0}}"#,
+            r#"{"id":"y","details":{"a":1},"tenant":"acme"}"#,
+        ]);
+        assert_eq!(format_details(&page[0]), r#"{"eventName":"DeleteBucket","request":{"n":1.0}}"#);
+        assert_eq!(format_details(&page[1]), r#"{"a":1,"tenant":"acme"}"#);
     }
 }

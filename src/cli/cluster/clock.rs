@@ -35,7 +35,7 @@ enum Command {
         /// The time now, from a source other than the nodes. It must be within 15 minutes of the cluster's clock.
         ///
         /// The time is RFC 3339, ms since the Unix epoch, or `now` for this machine's clock.
-        #[arg(value_name = "TIME", value_parser = time::parse_instant)]
+        #[arg(value_name = "TIME", value_parser = parse_present)]
         time: u64,
     },
 }
@@ -67,4 +67,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         outln!("warning: node {}: {warning}", clock.node);
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Parses a statement of the current time into ms since the Unix epoch.
+fn parse_present(text: &str) -> Result<u64, String> {
+    match time::parse_future(text)? {
+        time::Time::Relative(1..) => Err("expected a time or `now`, not a duration".to_owned()),
+        present => Ok(present.after(time::now_ms())),
+    }
 }

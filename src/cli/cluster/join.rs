@@ -43,17 +43,21 @@ impl SetupClient {
         response.and_then(|response| response.json::<IgnoredAny>()).is_ok()
     }
 
-    /// Creates a join token, and returns the `tallykeep join` command line that uses it.
+    /// Creates a join token, and returns the `tallykeep join` command line that uses it, and its expiry in ms since
+    /// the Unix epoch.
     ///
     /// # Errors
     /// If the cluster rejects the request, or does not respond.
-    pub async fn create_join_command(&self, request: &NewJoinToken) -> Result<String, Error> {
+    pub async fn create_join_command(
+        &self,
+        request: &NewJoinToken,
+    ) -> Result<(String, u64), Error> {
         let created = self.post(&["admin", "join-tokens"], request).await;
-        let JoinTokenResponse { address, token, .. } = created
+        let JoinTokenResponse { address, token, expires_time } = created
             .map_err(|error| Error::from_client_error(&error, "no node created a token in time"))?;
         // A shell would expand the brackets of an IPv6 address.
         let quote = if address.starts_with('[') { "'" } else { "" };
-        Ok(format!("tallykeep join {quote}{address}{quote} {token}"))
+        Ok((format!("tallykeep join {quote}{address}{quote} {token}"), expires_time))
     }
 
     /// Redeems the join token to add the machine to the cluster.

@@ -19,8 +19,8 @@ use tallykeep_primitives::error::Code;
 use super::join::SetupClient;
 use super::recovery_file::RecoveryFile;
 use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
-use crate::terminal::{format_optional, format_table, to_json};
-use crate::time::{DurationMs, parse_duration};
+use crate::terminal::{format_optional, format_table, to_body};
+use crate::time::{LifetimeMs, format_seconds, parse_duration};
 use crate::{Endpoints, Error, errln, out};
 
 /// How long to wait for the other nodes after the first node has responded. This timeout is longer than the time that a
@@ -51,9 +51,9 @@ enum Command {
         /// The id of a node that the new one replaces, for example after its machine was lost.
         #[arg(long, value_name = "ID")]
         replace: Option<u64>,
-        /// How long the token is valid, at most a week. The default is an hour.
-        #[arg(long, value_name = "DURATION")]
-        expires_in: Option<DurationMs<JoinTtlMs>>,
+        /// When the token expires, such as `1d`, at most a week from now. The default is an hour from now.
+        #[arg(long = "expires-in", visible_alias = "expires-at", value_name = "TIME")]
+        expires_in: Option<LifetimeMs<JoinTtlMs>>,
     },
     /// Add a manually configured node, which becomes a voter once it has caught up.
     ///
@@ -132,7 +132,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::JoinToken { replace, expires_in } => {
             let request =
                 NewJoinToken { replaces: *replace, ttl_ms: expires_in.map(|duration| duration.0) };
-            SetupClient(client).create_join_command(&request).await? + "\n"
+            let (command, expires_ms) = SetupClient(client).create_join_command(&request).await?;
+            errln!("The join token expires at {}.", format_seconds(expires_ms));
+            command + "\n"
         }
         Command::Add { new, standby: true } => add_learner(&client, new, true).await?,
         Command::Add { new, standby: false } => {
@@ -218,7 +220,7 @@ async fn apply_with_retry(
 /// Sends one membership change to any available node, and returns a table of the members. If the outcome is unknown,
 /// the change is resent, which is safe because it is idempotent.
 async fn send_change(client: &Client, change: &Change) -> tallykeep_client::Result<String> {
-    let request = Request::post(["admin", "members"], to_json(change));
+    let request = Request::post(["admin", "members"], to_body(change));
     let request = match change {
         // A forced removal is not retried, because no majority is expected to respond.
         Change::Remove { force: true, .. } => request.once(),

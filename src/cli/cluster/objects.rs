@@ -47,8 +47,8 @@ enum Command {
         #[arg(long, value_name = "BINDING")]
         binding: Option<String>,
         /// Only list objects whose names begin with this text.
-        #[arg(long = "name-prefix", value_name = "TEXT", default_value = "")]
-        prefix: String,
+        #[arg(long = "name-prefix", value_name = "TEXT")]
+        prefix: Option<String>,
         #[command(flatten)]
         pages: Pages,
     },
@@ -125,7 +125,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             terminal::print_response(&response, args.json, || format_bindings(bindings.bindings))?;
         }
         Command::List { binding: Some(binding), prefix, pages } => {
-            context.print_objects(&binding, &prefix, pages).await?;
+            context.print_objects(&binding, prefix.as_deref(), pages).await?;
         }
         Command::List { binding: None, prefix, pages } => {
             if pages.cursor.is_some() {
@@ -136,7 +136,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 if !args.json {
                     terminal::print(format!("{}:\n", sanitize(&name)).as_bytes())?;
                 }
-                context.print_objects(&name, &prefix, pages.clone()).await?;
+                context.print_objects(&name, prefix.as_deref(), pages.clone()).await?;
             }
         }
         Command::Get { object, pages } => {
@@ -182,10 +182,15 @@ struct Context {
 
 impl Context {
     /// Prints the objects of a binding whose names begin with `prefix`.
-    async fn print_objects(&self, binding: &str, prefix: &str, pages: Pages) -> Result<(), Error> {
+    async fn print_objects(
+        &self,
+        binding: &str,
+        prefix: Option<&str>,
+        pages: Pages,
+    ) -> Result<(), Error> {
         let list = Request::get(["admin", "objects"])
             .parameter("binding", binding)
-            .parameter("prefix", prefix);
+            .parameters([("prefix", prefix.map(str::to_owned))]);
         let mut table = Table::new(&["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"]);
         self.print_pages(&list, pages, |response| {
             let Objects { objects, cursor } = response.json()?;

@@ -19,7 +19,7 @@ use tallykeep_primitives::scopes::Scopes;
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::nodes::build_client;
 use crate::terminal::{format_optional, format_table, print_value, sanitize, to_json};
-use crate::time::DurationMs;
+use crate::time::LifetimeMs;
 use crate::{Endpoints, Error, err, errln, outln, time, write_error};
 
 const PATH: [&str; 2] = ["admin", "tokens"];
@@ -84,11 +84,11 @@ struct Create {
     /// Only for the scopes log, read and verify. With verify, it can also download the ledger.
     #[arg(long, value_name = "TENANT", conflicts_with = "name_prefixes")]
     tenant: Option<Name>,
-    /// How long the token is valid, such as 12h or 90days.
+    /// When the token expires. By default, it is valid until it is revoked.
     ///
-    /// By default, it is valid until it is revoked.
-    #[arg(long, value_name = "DURATION")]
-    expires_in: Option<DurationMs<TtlMs>>,
+    /// The time is a duration from now (`90days`), the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
+    #[arg(long = "expires-in", visible_alias = "expires-at", value_name = "TIME")]
+    expires_in: Option<LifetimeMs<TtlMs>>,
     /// Maximum number of requests per second on each node. The default is no limit.
     #[arg(long, value_name = "N")]
     requests_per_second: Option<RequestsPerSecond>,
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn an_invalid_token_lifetime_is_rejected() {
-        let parse_ttl = |text: &str| text.parse::<DurationMs<TtlMs>>().map(|duration| duration.0);
+        let parse_ttl = |text: &str| text.parse::<LifetimeMs<TtlMs>>().map(|lifetime| lifetime.0);
         assert_eq!(parse_ttl("90days").map(TtlMs::get), Ok(7_776_000_000));
         assert_eq!(parse_ttl("1ms").map(TtlMs::get), Ok(1));
         for wrong in ["0s", "11years", "soon", "5"] {

@@ -11,7 +11,9 @@ use tallykeep_primitives::usage::Grant;
 
 use super::usage::Format;
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{self, Table, format_optional, format_table, print_response, to_json};
+use crate::terminal::{
+    self, Table, format_optional, format_table, print_response, to_body, to_json,
+};
 use crate::{Endpoints, Error, time};
 
 const HEADING: [&str; 8] =
@@ -48,9 +50,11 @@ enum Command {
         /// An id for the grant, such as that of the payment.
         #[arg(long = "grant-id", value_name = "ID")]
         id: String,
-        /// When unused credits expire: the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
-        #[arg(long = "expires-at", value_name = "TIME", value_parser = time::parse_instant)]
-        expires: Option<u64>,
+        /// When unused credits expire. By default, they never do.
+        ///
+        /// The time is a duration from now (`30d`), the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
+        #[arg(long = "expires-at", visible_alias = "expires-in", value_name = "TIME", value_parser = time::parse_future)]
+        expires: Option<time::Time>,
     },
     /// List the grants that have credits left, in the order in which each identifier spends them.
     List(List),
@@ -88,15 +92,16 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let request = match &args.command {
         Command::Create { r#type, identifier, limit, amount, id, expires } => {
+            let expires = time::resolve_future(&client, *expires).await?;
             let body = json!({"type": r#type, "identifier": identifier, "id": id, "limit": limit, "amount": amount,
                 "expiresTime": expires});
-            Request::post(["grants"], body.to_string()).repeatable()
+            Request::post(["grants"], to_body(&body)).repeatable()
         }
         Command::List(list) => return print_list(&client, list, &args).await,
         Command::Revoke { r#type, identifier, id, amount } => {
             let body =
                 json!({"type": r#type, "identifier": identifier, "id": id, "amount": amount});
-            Request::post(["grants", "revoke"], body.to_string()).repeatable()
+            Request::post(["grants", "revoke"], to_body(&body)).repeatable()
         }
     };
     let request = request.parameters([("binding", args.binding)]);

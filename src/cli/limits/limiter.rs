@@ -5,17 +5,18 @@ use std::process::ExitCode;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use tallykeep_api_types::RefundResponse;
+use tallykeep_api_types::{RefundResponse, Reservation};
 use tallykeep_client::{Decision, Request, Response};
+use tallykeep_primitives::bounded::TtlMs;
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::duration;
+
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 use tallykeep_primitives::usage::Returned;
 
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::{format_fields, format_optional, format_table};
+use crate::terminal::{format_fields, format_optional, format_table, to_body};
 use crate::{Error, errln, exit, terminal, time};
 
 /// Arguments of `tallykeep check`.
@@ -25,7 +26,8 @@ pub struct Check {
     limiter: Limiter,
     /// A limit, such as `100/60s` or `day=1000/24h`; repeat the option for several limits.
     ///
-    /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day`, `week`, `month` or `year`, with
+    /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW is a duration, `s`, `minute` or `hour`. It can also
+    /// be the calendar period `day`, `week`, `month` or `year`, with
     /// `,timezone=ZONE`. `,soft` makes a limit count without denying. By default, the type's policy sets the limits.
     #[arg(long = "limit", value_name = "LIMIT")]
     limits: Vec<Limit>,
@@ -45,7 +47,7 @@ pub struct Charge {
     /// When the usage happened, up to 35 days ago. It then counts only in metered limits.
     ///
     /// The time is a duration before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
-    #[arg(long, value_parser = time::parse_instant)]
+    #[arg(long, value_parser = time::parse_past)]
     time: Option<u64>,
 }
 
@@ -54,9 +56,9 @@ pub struct Charge {
 pub struct Reserve {
     #[command(flatten)]
     check: Check,
-    /// How long the requests are reserved. The default is 1m.
-    #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration::parse_ms)]
-    ttl: Option<u64>,
+    /// When the reservation expires, such as `30s`. The default is 1m from now.
+    #[arg(long = "expires-in", visible_alias = "expires-at", value_name = "TIME")]
+    ttl: Option<time::LifetimeMs<TtlMs>>,
     /// Keep the requests counted if the reservation expires, instead of releasing them.
     #[arg(long)]
     charge_on_expiry: bool,
@@ -67,14 +69,16 @@ pub struct Reserve {
 pub struct Refund {
     #[command(flatten)]
     limiter: Limiter,
-    /// The number of requests to refund in all limits, or `NAME=N,…` for individual limits.
+    /// The number of requests to refund, or `NAME=N,…` for individual limits.
+    ///
+    /// A single number applies to all limits. It is rejected if it would lower several metered limits.
     #[arg(long)]
     amount: Cost,
     /// When the refunded usage happened, up to 35 days ago. Only metered limits are then refunded.
     ///
     /// The time is a duration before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch. This option
     /// requires the scope `billing`.
-    #[arg(long, value_parser = time::parse_instant)]
+    #[arg(long, value_parser = time::parse_past)]
     time: Option<u64>,
 }
 
@@ -117,7 +121,10 @@ impl Limiter {
     async fn post(&self, endpoint: &str, mut body: Value) -> Result<Response, Error> {
         body["identifier"] = json!(self.identifier);
         body["type"] = json!(self.kind);
-        let body = body.to_string();
+        if let Some(at_ms) = body["time"].as_u64() {
+            errln!("The time of the usage is {}.", time::format_millis(at_ms));
+        }
+        let body = to_body(&body);
         let client = self.nodes.client_with_key(self.idempotency_key.as_ref())?;
         Ok(client.call(&self.target.route(Request::post([endpoint], body))).await?)
     }
@@ -149,9 +156,10 @@ pub async fn charge(Charge { check, time }: Charge) -> Result<ExitCode, Error> {
 pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let Reserve { check, ttl, charge_on_expiry } = args;
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
-    let body = json!({"ttlMs": ttl, "onExpiry": on_expiry});
+    let body = json!({"ttlMs": ttl.map(|ttl| ttl.0), "onExpiry": on_expiry});
     let response = send_check(&check, "reserve", body).await?;
-    print_decision(&response, check.limiter.json, response.reservation_id())
+    let reservation = response.reservation_id().map(|_| response.json()).transpose()?;
+    print_decision(&response, check.limiter.json, reservation)
 }
 
 /// Adds the limits and the cost of a check to `body`, and posts it to `endpoint`.
@@ -163,15 +171,17 @@ async fn send_check(args: &Check, endpoint: &str, mut body: Value) -> Result<Res
     limiter.post(endpoint, body).await
 }
 
-/// Prints the decision in `response`, and the id of its reservation, if it has one.
+/// Prints the decision in `response`, and its reservation, if it has one.
 fn print_decision(
     response: &Response,
     as_json: bool,
-    reservation: Option<String>,
+    reservation: Option<Reservation>,
 ) -> Result<ExitCode, Error> {
     let decision = response.decision()?;
-    let text =
-        || format_decision(&decision) + &format_fields(reservation.map(|id| ("reservation", id)));
+    let fields = reservation.into_iter().flat_map(|it| {
+        [("expires", time::format_millis(it.expires_time)), ("reservation", it.reservation)]
+    });
+    let text = || format_decision(&decision) + &format_fields(fields);
     terminal::print_response(response, as_json, text)?;
     Ok(exit::from_success(decision.allowed))
 }

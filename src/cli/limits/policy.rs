@@ -63,7 +63,8 @@ enum Command {
         r#type: String,
         /// The limits, such as `100/60s day=1000/24h`.
         ///
-        /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day`, `week`, `month` or `year`, with
+        /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW is a duration, `s`, `minute` or `hour`. It can also
+        /// be the calendar period `day`, `week`, `month` or `year`, with
         /// `,timezone=ZONE` and `,anchor=DAY|TIME`. `10,concurrency` allows 10 requests at the same time. A check is counted
         /// in all limits, or in none.
         ///

@@ -6,12 +6,12 @@ use serde_json::json;
 
 use tallykeep_api_types::Reservation;
 use tallykeep_client::Request;
+use tallykeep_primitives::bounded::TtlMs;
 use tallykeep_primitives::cost::Cost;
-use tallykeep_primitives::duration;
 
 use crate::nodes::Nodes;
 use crate::target::{Target, parse_segment};
-use crate::terminal::to_json;
+use crate::terminal::{to_body, to_json};
 use crate::{Error, terminal, time};
 
 /// Arguments of `tallykeep reservation`.
@@ -48,9 +48,9 @@ enum Command {
     Extend {
         #[command(flatten)]
         which: ReservationArgs,
-        /// The new lifetime, counted from now, such as `30s`.
-        #[arg(value_name = "DURATION", value_parser = duration::parse_ms)]
-        ttl: u64,
+        /// When the reservation expires, such as `30s` from now.
+        #[arg(value_name = "TIME")]
+        ttl: time::LifetimeMs<TtlMs>,
     },
 }
 
@@ -73,7 +73,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let post = |which: ReservationArgs, what: &str, body: serde_json::Value| {
         let path = ["reservations", &which.reservation, what];
         // These requests are idempotent.
-        which.target.route(Request::post(path, body.to_string()).repeatable())
+        which.target.route(Request::post(path, to_body(&body)).repeatable())
     };
     let request = match command {
         Command::Show(which) => {
@@ -83,7 +83,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             post(which, "commit", json!({"cost": cost, "failed": failed}))
         }
         Command::Release(which) => post(which, "release", json!({})),
-        Command::Extend { which, ttl } => post(which, "extend", json!({"ttlMs": ttl})),
+        Command::Extend { which, ttl } => post(which, "extend", json!({"ttlMs": ttl.0})),
     };
     let response = nodes.client()?.call(&request).await?;
     let reservation: Reservation = response.json()?;

@@ -3,20 +3,21 @@
 use std::process::ExitCode;
 
 use clap::ArgGroup;
+use serde_json::json;
 
-use tallykeep_api_types::{Clock, IdentifierTerms, TermsPage, TermsResponse};
+use tallykeep_api_types::{IdentifierTerms, TermsPage, TermsResponse};
 use tallykeep_client::Request;
 use tallykeep_primitives::bounded::{Name, TimeMs};
 use tallykeep_primitives::calendar::{BillingPeriod, TimeZone};
-use tallykeep_primitives::duration;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_primitives::terms::{Block, LimitChange, NewPendingPlan, Term, Terms, TermsChange};
+use tallykeep_primitives::time::{Time, parse_anchor};
 
 use super::plans::collect_changes;
 use super::policy::{CommonArgs, Context};
-use crate::cluster::clock;
+
 use crate::target::parse_segment;
-use crate::terminal::{format_fields, format_table, print_value, sanitize, to_json};
+use crate::terminal::{format_fields, format_table, print_value, sanitize, to_body};
 use crate::{Error, errln, time};
 
 /// Arguments of `tallykeep terms`.
@@ -48,7 +49,8 @@ enum Command {
         /// End the plan at the time in `--at`, so that the policy's own limits apply.
         #[arg(long, conflicts_with = "plan", requires = "at")]
         no_plan: bool,
-        /// When the change takes effect: `period-end`, the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
+        /// When the change takes effect: `period-end`, a duration from now, the start of a date (UTC), RFC 3339, or ms since
+        /// the Unix epoch.
         ///
         /// The change replaces the one that is pending. By default, the plan applies at once, and a pending change is kept.
         #[arg(long, value_name = "TIME", value_parser = parse_start)]
@@ -63,17 +65,21 @@ enum Command {
         /// The changes, such as `minute=600,burst=50`. See `tallykeep help plans put`.
         #[arg(value_name = "CHANGE", required = true, value_parser = LimitChange::parse)]
         changes: Vec<(String, LimitChange)>,
-        /// How long the overrides apply, such as `24h`. By default, they apply until they are removed.
-        #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration::parse_ms)]
-        ttl: Option<u64>,
+        /// When the overrides expire. By default, they apply until they are removed.
+        ///
+        /// The time is a duration from now (`24h`), the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
+        #[arg(long = "expires-in", visible_alias = "expires-at", value_name = "TIME", value_parser = time::parse_future)]
+        expires: Option<Time>,
     },
     /// Deny all checks and reservations of an identifier.
     Block {
         #[command(flatten)]
         which: IdentifierArgs,
-        /// How long the block applies, such as `24h`. By default, it applies until it is removed.
-        #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration::parse_ms)]
-        ttl: Option<u64>,
+        /// When the block expires. By default, it applies until it is removed.
+        ///
+        /// The time is a duration from now (`24h`), the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
+        #[arg(long = "expires-in", visible_alias = "expires-at", value_name = "TIME", value_parser = time::parse_future)]
+        expires: Option<Time>,
     },
     /// Set when an identifier's calendar periods begin.
     ///
@@ -83,8 +89,10 @@ enum Command {
         #[command(flatten)]
         which: IdentifierArgs,
         /// A time at which one of the periods begins, such as 2027-01-15T10:30:00Z.
-        #[arg(long, value_name = "TIME", value_parser = time::parse_instant, group = "period")]
-        anchor: Option<u64>,
+        ///
+        /// A date means midnight in the time zone of the periods.
+        #[arg(long, value_name = "TIME", group = "period")]
+        anchor: Option<String>,
         /// The time zone of the periods, such as Europe/Berlin.
         #[arg(long = "timezone", value_name = "ZONE", group = "period")]
         zone: Option<TimeZone>,
@@ -127,6 +135,12 @@ struct IdentifierArgs {
 }
 
 impl IdentifierArgs {
+    /// Returns the request that reads the identifier's terms.
+    fn request_terms(&self) -> Request {
+        let get = Request::get(["terms"]).parameter("type", &*self.r#type);
+        get.parameter("identifier", &*self.identifier)
+    }
+
     fn into_change(self) -> TermsChange {
         TermsChange::new(self.r#type, self.identifier)
     }
@@ -134,12 +148,12 @@ impl IdentifierArgs {
 
 /// When a pending plan takes effect; `None` at the end of the period.
 #[derive(Clone, Copy, Debug)]
-struct Start(Option<TimeMs>);
+struct Start(Option<Time>);
 
 fn parse_start(text: &str) -> Result<Start, String> {
     match text {
         "period-end" => Ok(Start(None)),
-        _ => Ok(Start(Some(TimeMs::new(time::parse_instant(text)?)?))),
+        _ => Ok(Start(Some(time::parse_future(text)?))),
     }
 }
 
@@ -150,27 +164,31 @@ fn parse_start(text: &str) -> Result<Start, String> {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let context = args.common.connect()?;
     let change = match args.command {
-        Command::Show(IdentifierArgs { r#type, identifier }) => {
-            let get = Request::get(["terms"]).parameter("type", &*r#type);
-            return print_terms(&context, get.parameter("identifier", &*identifier)).await;
-        }
+        Command::Show(which) => return print_terms(&context, which.request_terms()).await,
         Command::List { r#type } => return print_list(&context, &r#type).await,
         Command::Plan { which, plan, at: None, .. } => TermsChange { plan, ..which.into_change() },
-        Command::Plan { which, plan, at: Some(Start(time)), .. } => {
+        Command::Plan { which, plan, at: Some(Start(start)), .. } => {
+            let start_ms = time::resolve_future(&context.client, start).await?;
+            let time = start_ms.map(TimeMs::new).transpose().map_err(Error::Rejected)?;
             TermsChange { pending_plan: Some(NewPendingPlan { plan, time }), ..which.into_change() }
         }
-        Command::Override { which, changes, ttl } => {
+        Command::Override { which, changes, expires } => {
             let mut overrides = collect_changes(changes)?;
-            let expires_time = fetch_expiry(&context, ttl).await?;
+            let expires_time = time::resolve_future(&context.client, expires).await?;
             overrides.values_mut().for_each(|change| change.expires_time = expires_time);
             TermsChange { overrides, ..which.into_change() }
         }
-        Command::Block { which, ttl } => {
-            let block = Some(Block { expires_time: fetch_expiry(&context, ttl).await? });
+        Command::Block { which, expires } => {
+            let block =
+                Some(Block { expires_time: time::resolve_future(&context.client, expires).await? });
             TermsChange { block, ..which.into_change() }
         }
         Command::BillingPeriod { which, anchor, zone, yes } => {
-            let billing_period = Some(BillingPeriod { anchor_time: anchor, time_zone: zone });
+            let current: TermsResponse = context.call(which.request_terms()).await?;
+            let current_zone = current.limits.iter().find_map(|limit| limit.time_zone.as_ref());
+            let anchor = anchor.map(|text| parse_anchor(&text, zone.as_ref().or(current_zone)));
+            let anchor_time = anchor.transpose().map_err(Error::Rejected)?;
+            let billing_period = Some(BillingPeriod { anchor_time, time_zone: zone });
             TermsChange { billing_period, confirm: yes, ..which.into_change() }
         }
         Command::Remove { which, plan, pending_plan, block, billing_period, overrides, yes } => {
@@ -184,14 +202,18 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             TermsChange { remove, remove_overrides: overrides, confirm: yes, ..which.into_change() }
         }
     };
-    print_terms(&context, Request::post(["terms"], to_json(&change)).repeatable()).await
+    print_terms(&context, Request::post(["terms"], serialize_change(&change)).repeatable()).await
 }
 
-/// Returns the time `ttl_ms` from now by the cluster's clock, which may differ from this machine's.
-async fn fetch_expiry(context: &Context, ttl_ms: Option<u64>) -> Result<Option<u64>, Error> {
-    let Some(ttl_ms) = ttl_ms else { return Ok(None) };
-    let clock: Clock = context.client.call(&Request::get(clock::PATH)).await?.json()?;
-    Ok(Some(clock.time.saturating_add(ttl_ms)))
+/// Serializes a change without its unused lists, which the cluster would reject as empty.
+fn serialize_change(change: &TermsChange) -> String {
+    let mut body = json!(change);
+    for name in ["overrides", "remove", "removeOverrides"] {
+        if body[name] == json!([]) || body[name] == json!({}) {
+            body[name].take();
+        }
+    }
+    to_body(&body)
 }
 
 /// Sends `request`, and prints the terms in its response.

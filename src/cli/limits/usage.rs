@@ -96,8 +96,8 @@ fn parse_bound(text: &str, is_start: bool) -> Result<Parameter, String> {
     Ok(match (text.parse::<NaiveDate>(), is_start) {
         (Ok(date), true) => ("startDate", date.to_string()),
         (Ok(date), false) => ("endDate", date.to_string()),
-        (Err(_), true) => ("startTime", time::parse_instant(text)?.to_string()),
-        (Err(_), false) => ("endTime", time::parse_range_end(text)?.to_string()),
+        (Err(_), true) => ("startTime", time::parse_past(text)?.to_string()),
+        (Err(_), false) => ("endTime", time::parse_past_end(text)?.to_string()),
     })
 }
 

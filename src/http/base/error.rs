@@ -202,6 +202,9 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
         Rejection::AmbiguousCost => Error::invalid_field(
             "cost: expected a cost for each limit name, because the metered limits were reserved with different costs",
         ),
+        Rejection::AmbiguousRefund => Error::invalid_field(
+            "amount: expected an amount by limit name, because a single number would lower several metered limits",
+        ),
         Rejection::NotResettable => Error::invalid_field(
             "limit: a metered limit cannot be reset; refund its usage, or grant credits",
         ),

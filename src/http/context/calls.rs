@@ -1,7 +1,9 @@
-//! The peer RPC that reports where redacted texts may remain outside a node's data directory.
+//! The peer RPCs with which a handler collects what only other nodes know.
 
 use tallykeep_api_types::Erasure;
 use tallykeep_archive::Failure;
+use tallykeep_machine::ObjectRef;
+use tallykeep_propose::{Denials, Proposer};
 use tallykeep_raft::Node;
 
 use super::api::Monitored;
@@ -9,10 +11,20 @@ use super::api::Monitored;
 tallykeep_peer::calls! {
     /// Requests the peer's scheduled backups and, from the leader, the errors of the archive.
     COPIES = 96: () => Erasure;
+    /// Requests the denials of an identifier that the peer remembers.
+    DENIALS = 97: String => Vec<(ObjectRef, Denials)>;
 }
 
-/// Registers the handler of [`COPIES`].
-pub fn add_routes(router: &mut tallykeep_peer::Router, node: &Node, monitored: &Monitored) {
+/// Registers the handlers of these calls.
+pub fn add_routes(
+    router: &mut tallykeep_peer::Router,
+    node: &Node,
+    proposer: &Proposer,
+    monitored: &Monitored,
+) {
+    router.register(DENIALS, proposer, async |proposer, _, identifier: String| {
+        Ok(proposer.find_denials(&identifier))
+    });
     let state = (node.clone(), monitored.clone());
     router.register(COPIES, &state, async |(node, it), _, ()| Ok(report_copies(&node, &it).await));
 }

@@ -135,20 +135,27 @@ fn truncated_digest(hash: Sha256) -> [u8; 16] {
 /// Parses a header's value: a String of RFC 9651 (section 4.2.5), `"8e03978e-40d5"`; or the same without quotes, as
 /// most clients send it.
 ///
-/// One parameter may follow the quotes, `"8e03978e-40d5";ttl=60`: the client only retries within this many seconds. A
-/// stored key takes disk space, and a short `ttl` frees it earlier.
+/// One parameter may follow, `"8e03978e-40d5";ttl=60`: the client only retries within this many seconds. A stored key takes
+/// disk space, and a short `ttl` frees it earlier. The parameter may also be inside the quotes, because client libraries
+/// quote the whole key that their caller passes.
 ///
 /// # Errors
 /// `invalid_idempotency_key`. The message states the limit.
 pub fn parse_key_header(value: &[u8]) -> Result<Key> {
-    let key = match value.strip_prefix(b"\"") {
-        Some(rest) => {
-            let (name, behind) = parse_quoted(rest)?;
-            let ttl_s = if behind.is_empty() { None } else { Some(parse_ttl_s(behind)?) };
-            Key { name, ttl_s }
+    let (mut name, mut parameters) = match value.strip_prefix(b"\"") {
+        Some(rest) => parse_quoted(rest).map(|(name, behind)| (name, behind.to_vec()))?,
+        None => {
+            let end = value.iter().position(|byte| *byte == b';').unwrap_or(value.len());
+            (parse_unquoted(&value[..end])?, value[end..].to_vec())
         }
-        None => Key { name: parse_unquoted(value)?, ttl_s: None },
     };
+    if parameters.is_empty()
+        && let Some(start) = name.rfind(";ttl=")
+    {
+        parameters = name.split_off(start).into_bytes();
+    }
+    let ttl_s = if parameters.is_empty() { None } else { Some(parse_ttl_s(&parameters)?) };
+    let key = Key { name, ttl_s };
     if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.name.len()) {
         return Err(malformed_key());
     }
@@ -202,8 +209,8 @@ fn parse_unquoted(value: &[u8]) -> Result<String> {
 fn malformed_key() -> Error {
     let bound = IDEMPOTENCY_KEY_BYTES_MAX;
     invalid_key(&format!(
-        "must be 1 to {bound} ASCII characters: either in double quotes, optionally followed by \
-         ;ttl=SECONDS, or unquoted without spaces, commas and semicolons"
+        "must be 1 to {bound} ASCII characters, either in double quotes or without spaces, commas and \
+         semicolons, optionally followed by ;ttl=SECONDS"
     ))
 }
 
@@ -275,6 +282,8 @@ mod tests {
         for (value, ttl_s) in [
             (r#""k";ttl=1"#, 1),
             (r#""k"; ttl=060"#, 60),
+            (r#""k;ttl=60""#, 60),
+            ("k;ttl=60", 60),
             (r#""k";ttl=2592000"#, IDEMPOTENCY_TTL_S_MAX),
         ] {
             let key = Key { name: "k".to_owned(), ttl_s: Some(ttl_s) };
@@ -291,7 +300,7 @@ mod tests {
             (r#""k" ;ttl=60"#, ";ttl=SECONDS"),
             (r#""k";ttl=60;a"#, "2592000"),
             (r#""k";a;ttl=60"#, ";ttl=SECONDS"),
-            ("k;ttl=60", ";ttl=SECONDS"),
+            (r#""k;ttl=0""#, "2592000"),
         ] {
             let error = parse_key_header(value.as_bytes()).unwrap_err();
             assert_eq!(error.code, Code::InvalidIdempotencyKey, "{value}");

@@ -203,11 +203,11 @@ fn idempotency_key_header() -> Value {
     let quoted = r#"(?:[ !#-\[\]-~]|\\["\\])"#;
     let max = IDEMPOTENCY_KEY_BYTES_MAX;
     let pattern =
-        format!(r#"^(?:{bare}{{1,{max}}}|"{quoted}{{1,{max}}}"(?:; *ttl=[0-9]{{1,15}})?)$"#);
+        format!(r#"^(?:{bare}{{1,{max}}}|"{quoted}{{1,{max}}}")(?:; *ttl=[0-9]{{1,15}})?$"#);
     let description = format!(
         "The request is executed once, and a retry gets the same response. 1 to {max} \
          characters of ASCII, in double quotes or, if none of them is a space, a comma, a semicolon, \
-         a quote or a backslash, without. The quotes may be followed by `;ttl=` and 1 to \
+         a quote or a backslash, without. The key may be followed by `;ttl=` and 1 to \
          {IDEMPOTENCY_TTL_S_MAX} seconds, the maximum time for which the response is stored."
     );
     json!({"name": "Idempotency-Key", "in": "header", "description": description,

@@ -15,6 +15,8 @@ use foldhash::fast::RandomState;
 use indexmap::IndexSet;
 use twox_hash::XxHash64;
 
+use tallykeep_primitives::altered::original_name;
+
 use super::json::{Tokens, is_standard_field};
 use super::record::{append_checksum, strip_checksum};
 use crate::format::{FILTER_BITS_PER_VALUE, FILTER_BYTES_MAX, FILTER_BYTES_MIN, FILTER_PROBES};
@@ -84,11 +86,12 @@ pub(super) fn build<'a>(bodies: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
 }
 
 /// Returns the hash of a path after appending `names`, which are joined by dots. A search finds a path both in `details`
-/// and at the top of an entry, so a leading `details` does not change the hash.
+/// and at the top of an entry, so a leading `details` does not change the hash. It also finds a renamed field by its
+/// original name, so both names have the same hash.
 fn extend_path(path: u64, names: &str) -> u64 {
-    names.as_bytes().split(|byte| *byte == b'.').fold(path, |path, name| match (path, name) {
-        (ROOT, b"details") => ROOT,
-        _ => XxHash64::oneshot(path, name),
+    names.split('.').fold(path, |path, name| match (path, original_name(name, path == ROOT)) {
+        (ROOT, "details") => ROOT,
+        (_, name) => XxHash64::oneshot(path, name.as_bytes()),
     })
 }
 

@@ -177,8 +177,9 @@ impl<'a> Entry<'a> {
         for (key, value) in others {
             members.add(key, value)?;
         }
-        // Altering may have turned an invalid name into a valid one.
-        if is_tenant_altered {
+        // Altering may have turned an invalid name into a valid one. Only quoting results in an integer.
+        let is_quoted = matches!(&members.tenant, Ok(Some(tenant)) if is_integer(tenant));
+        if is_tenant_altered && !is_quoted {
             members.tenant = Err("expected a value that was not altered".to_owned());
         }
         Ok((members.finish()?, [id, timestamp]))
@@ -212,11 +213,9 @@ impl<'a> EntryBuilder<'a> {
             self.texts[field] = self.write_indexed_field(INDEXED_FIELDS[field], value, &pointer)?;
         } else if name == DETAILS {
             self.write_details(value, &pointer);
+        } else if name == TENANT {
+            self.write_tenant(value, &pointer);
         } else {
-            if name == TENANT {
-                self.tenant =
-                    parse_tenant(self.source.original_bytes(&self.source.text()[value.clone()]));
-            }
             self.writer.write_value(value.start, &pointer);
         }
         Ok(())
@@ -270,6 +269,18 @@ impl<'a> EntryBuilder<'a> {
         Ok(Some(text.record_changes(pointer, &mut self.writer.changes)))
     }
 
+    /// Writes the tenant. An integer is quoted, like a numeric `userId`.
+    fn write_tenant(&mut self, range: Range<usize>, pointer: &Pointer<'_>) {
+        let value = &self.source.text()[range.clone()];
+        self.tenant = parse_tenant(self.source.original_bytes(value));
+        if self.tenant.is_ok() && is_integer(value) {
+            self.writer.changes.add(pointer, Alteration::Quoted, None);
+            self.writer.out.extend_from_slice(to_json_string(&value).as_bytes());
+        } else {
+            self.writer.write_value(range.start, pointer);
+        }
+    }
+
     fn write_details(&mut self, range: Range<usize>, pointer: &Pointer<'_>) {
         let start = self.writer.out.len();
         let value = &self.source.text()[range.clone()];
@@ -315,12 +326,34 @@ impl<'a> EntryBuilder<'a> {
 /// because that could make two different tenants equal.
 ///
 /// # Errors
-/// A message that describes the expected value, if `json` is not a string that is a valid [`bounded::Name`].
+/// A message that describes the expected value, unless `json` is an integer or a string that is a valid [`bounded::Name`].
 pub fn parse_tenant(json: &[u8]) -> Result<Option<String>, String> {
-    let text: Option<String> =
-        serde_json::from_slice(json).map_err(|_| "expected a string of valid Unicode")?;
+    let text: Option<String> = match str::from_utf8(json) {
+        Ok(digits) if is_integer(digits) => Some(digits.to_owned()),
+        _ => serde_json::from_slice(json)
+            .map_err(|_| "expected an integer, or a string of valid Unicode")?,
+    };
     text.as_deref().map_or(Ok(()), bounded::Name::check)?;
     Ok(text)
+}
+
+fn is_integer(text: &str) -> bool {
+    let digits = text.strip_prefix('-').unwrap_or(text);
+    !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Returns the name under which a client sent the field that is stored as `name`. This undoes the renaming of a repeated
+/// field, such as `type#2`, and at the top of an entry also that of a reserved field, such as `clientId`.
+///
+/// Value filters contain hashes of these names, so the result is part of the format.
+#[inline]
+pub fn original_name(name: &str, is_top_level: bool) -> &str {
+    let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
+    let name = stem.strip_suffix('#').filter(|_| stem.len() < name.len()).unwrap_or(name);
+    if !is_top_level || !name.starts_with("client") {
+        return name;
+    }
+    KNOWN_FIELDS.iter().find(|(_, stored)| *stored == name).map_or(name, |(sent, _)| sent)
 }
 
 /// Returns true if the JSON `value` is a non-empty string, as `type` and `action` require.

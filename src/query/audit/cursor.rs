@@ -89,7 +89,8 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
     );
     let times = (filter.start_ms, filter.end_ms, filter.order);
     let grouping = grouping.map(Grouping::name);
-    opaque::fingerprint(&(location, times, texts, details, &filter.contains, grouping))
+    let contains = (&filter.contains, filter.ignores_case);
+    opaque::fingerprint(&(location, times, texts, details, contains, grouping))
 }
 
 #[cfg(test)]

@@ -7,15 +7,17 @@ use std::io;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use tallykeep_machine::audit::json::{Token, Tokens, is_standard_field};
+use tallykeep_machine::audit::json::{Tokens, is_standard_field};
 use tallykeep_machine::{Field, Terms};
+use tallykeep_primitives::altered::original_name;
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
 
 use crate::bounds::BYTES_PER_ROW;
 
 /// The names of nested fields, joined by dots. A path starts in `details` and also at the top of the entry, where the
-/// events of other software keep their fields. It leads through every element of an array.
+/// events of other software keep their fields. It leads through every element of an array, and finds a renamed
+/// field by both of its names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DetailsPath(String);
 
@@ -27,13 +29,15 @@ impl DetailsPath {
     /// Parses a path such as `order.id`.
     ///
     /// # Errors
-    /// `invalid_field` if it is too long, or if a name is empty.
+    /// `invalid_field` if it is empty or too long, or if it looks like another syntax, which would silently match nothing.
     pub fn parse(text: &str) -> Result<Self> {
-        if text.len() > NAME_BYTES_MAX || text.split('.').any(str::is_empty) {
-            let message = format!(
-                "details: a path must be names joined by dots, with at most {NAME_BYTES_MAX} bytes"
-            );
-            return Err(Error::invalid_field(message));
+        // These are the beginnings of a jq path and a JSON Pointer, and the rest of `!=`, `<=` and `>=`.
+        let is_foreign = text.starts_with(['.', '/']) || text.ends_with(['.', '!', '<', '>']);
+        if is_foreign || !(1..=NAME_BYTES_MAX).contains(&text.len()) {
+            return Err(Error::invalid_field(format!(
+                "details: a path must be names joined by dots, such as order.id, with at most {NAME_BYTES_MAX} \
+                 bytes; there are no negations or ranges"
+            )));
         }
         Ok(Self(text.to_owned()))
     }
@@ -55,15 +59,13 @@ impl DetailsPath {
         let path = self.as_str();
         let mut tokens = Tokens(body.strip_prefix('{')?);
         while let Some(name) = tokens.next()?.decode_string() {
-            if name == "details"
+            if original_name(&name, true) == "details"
                 && let Some(found) = find_in_value(&mut tokens.clone(), Some(path), accepts)
             {
                 return Some(found);
             }
-            let rest = match strip_name(path, &name) {
-                Some(rest) if !is_standard_field(path) => Some(rest),
-                _ => None,
-            };
+            let rest = strip_name(path, &name, true)
+                .filter(|rest| !(rest.is_empty() && is_standard_field(&name)));
             if let Some(found) = find_in_value(&mut tokens, rest, accepts) {
                 return Some(found);
             }
@@ -76,9 +78,15 @@ type Accepts<'a> = &'a dyn Fn(&str) -> bool;
 
 /// Returns the rest of `path` if it begins with the field `name`. Names may contain dots, as in OpenTelemetry, so `a.b`
 /// leads into both `{"a":{"b":1}}` and `{"a.b":1}`.
-fn strip_name<'a>(path: &'a str, name: &str) -> Option<&'a str> {
-    let rest = path.strip_prefix(name)?;
-    if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }
+fn strip_name<'a>(path: &'a str, name: &str, is_top_level: bool) -> Option<&'a str> {
+    let strip = |name: &str| {
+        let rest = path.strip_prefix(name)?;
+        if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }
+    };
+    // `clientId#2` is an event's own `clientId` if its `id` was renamed first, and otherwise a repeated `id`.
+    strip(name)
+        .or_else(|| strip(original_name(name, false)))
+        .or_else(|| strip(original_name(name, is_top_level)))
 }
 
 /// Consumes one value, up to the first acceptable scalar at `path` in it. Without a path, only skips the value. Each level
@@ -97,7 +105,7 @@ fn find_in_value<'a>(
                 while found.is_none()
                     && let Some(name) = tokens.next()?.decode_string()
                 {
-                    let rest = if path.is_empty() { None } else { strip_name(path, &name) };
+                    let rest = if path.is_empty() { None } else { strip_name(path, &name, false) };
                     found = find_in_value(tokens, rest, accepts);
                 }
             }
@@ -112,10 +120,30 @@ fn find_in_value<'a>(
     }
 }
 
-/// Returns true if any decoded string value of an entry contains `text`.
-pub(crate) fn contains_text(body: &str, text: &str) -> bool {
-    let mut strings = Tokens(body).filter(|token| !token.is_name).filter_map(Token::decode_string);
-    strings.any(|string| string.contains(text))
+/// Returns true if a decoded string or a number of an entry contains `text`. With `ignores_case`, `text` must be
+/// [folded](fold_case).
+pub(crate) fn contains_text(body: &str, text: &str, ignores_case: bool) -> bool {
+    // The first number is the entry's timestamp, whose digits would match at random.
+    let mut is_timestamp_next = body.starts_with(r#"{"id":"#);
+    Tokens(body).filter(|token| !token.is_name).any(|token| {
+        let value = match token.json.as_bytes() {
+            [b'-' | b'0'..=b'9', ..] if std::mem::take(&mut is_timestamp_next) => None,
+            [b'-' | b'0'..=b'9', ..] => Some(token.json.into()),
+            _ => token.decode_string(),
+        };
+        value.is_some_and(|value| match ignores_case {
+            true => fold_case(&value).contains(text),
+            false => value.contains(text),
+        })
+    })
+}
+
+/// Converts text to lower case. Unlike [`str::to_lowercase`], it converts a letter in the same way at any position.
+pub(crate) fn fold_case(text: &str) -> String {
+    match text.is_ascii() {
+        true => text.to_ascii_lowercase(),
+        false => text.chars().flat_map(char::to_uppercase).flat_map(char::to_lowercase).collect(),
+    }
 }
 
 /// Validates an entry's JSON, and returns those of its indexed fields that are strings.
@@ -138,6 +166,29 @@ impl Scalar {
     /// Converts a JSON value: see [`Token::canonicalize`].
     pub fn parse(json: &str) -> Option<Self> {
         Tokens(json).next()?.canonicalize().map(|json| Self(json.into_owned()))
+    }
+
+    /// Converts the JSON value of a filter into the values that it matches. Senders differ in whether they quote an id, so
+    /// `17` and `"17"` match each other, and so do `true` and `"true"`. Returns `None` if [`Self::parse`] does.
+    pub fn parse_spellings(json: &str) -> Option<Vec<Self>> {
+        let token = Tokens(json).next()?;
+        let other = match token.decode_string() {
+            Some(text) => Self::parse_unquoted(&text),
+            None => Some(Self::from_string(token.json)),
+        };
+        Some([Self::parse(json)?].into_iter().chain(other).collect())
+    }
+
+    /// Parses a boolean or a plain decimal number, unless that would lose digits other than zeros at the end of a
+    /// fraction. For example, `10.50` is a price, but `007` and `0e12345` may be ids, and are not numbers.
+    fn parse_unquoted(text: &str) -> Option<Self> {
+        let is_number = text.parse::<serde_json::Number>().is_ok();
+        let scalar = Self::parse(text).filter(|_| is_number || text.parse::<bool>().is_ok())?;
+        let shortest = match text.contains('.') {
+            true => text.trim_end_matches('0').trim_end_matches('.'),
+            false => text,
+        };
+        (scalar.0 == shortest).then_some(scalar)
     }
 
     /// Creates a string scalar.
@@ -251,13 +302,66 @@ mod tests {
     }
 
     #[test]
-    fn substring_search_matches_unescaped_json_string_values_but_not_keys_or_numbers() {
+    fn substring_search_matches_unescaped_strings_and_numbers_but_not_keys() {
         let body = r#"{"name":["\u0061b\n\"c\":",12],"x":{"y":"\ud83d\ude00\\"},"z":"end"}"#;
-        for text in ["ab\n", "\"c\":", "😀\\", "en"] {
+        for text in ["ab\n", "\"c\":", "😀\\", "en", "12"] {
             assert!(contains_text(body, text), "{text}");
         }
-        for text in ["name", "12", "u0061", "AB", "end\"", ","] {
+        for text in ["name", "u0061", "AB", "end\"", ","] {
             assert!(!contains_text(body, text), "{text}");
         }
+    }
+
+    #[test]
+    fn substring_search_skips_the_timestamp_and_can_ignore_case() {
+        let body = r#"{"id":"a","timestamp":1777,"details":{"n":4242,"city":"ΟΔΟΣ Köln Straße"}}"#;
+        assert!(contains_text(body, "424") && !contains_text(body, "777"));
+        for text in ["KÖLN", "οδος", "STRASSE"] {
+            let contains = Some(text.to_owned());
+            let filter = crate::Filter { contains, ignores_case: true, ..Default::default() };
+            assert!(
+                filter.accepts_content(body.as_bytes(), &filter.build_needles(), &mut 0).unwrap()
+            );
+            assert!(!contains_text(body, text), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_renamed_field_is_found_by_both_of_its_names() {
+        let body = r##"{"id":"a","type":"t","details":{"n#2":1},"clientId":{"at":2},"type#2":3,"e":{".tag":4}}"##;
+        for (path, expected) in [
+            ("n", "1"),
+            ("n#2", "1"),
+            ("id.at", "2"),
+            ("clientId.at", "2"),
+            ("type", "3"),
+            ("e..tag", "4"),
+        ] {
+            assert_eq!(find(body, path).as_deref(), Some(expected), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_filter_value_also_matches_its_quoted_or_unquoted_spelling_if_that_is_lossless() {
+        let spellings = |json: &str| -> Vec<String> {
+            Scalar::parse_spellings(json).unwrap().into_iter().map(|scalar| scalar.0).collect()
+        };
+        for text in ["17", "-1.5", "18446744073709551617", "true"] {
+            let quoted = format!("\"{text}\"");
+            assert_eq!(spellings(text), [text, &quoted]);
+            assert_eq!(spellings(&quoted), [&quoted, text]);
+        }
+        assert_eq!(spellings(r#""10.50""#), [r#""10.50""#, "10.5"]);
+        assert_eq!(spellings(r#""100.0""#), [r#""100.0""#, "100"]);
+        for text in ["0e12345", "007", "0.10000000000000000001", " 1", "null", ""] {
+            assert_eq!(spellings(&format!("\"{text}\"")).len(), 1, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_field_that_was_renamed_because_another_took_its_name_is_found_by_its_own_name() {
+        let body = r#"{"clientId":"evt1","clientId#2":"account"}"#;
+        let path = DetailsPath::parse("clientId").unwrap();
+        assert!(path.find(body, &|json| json == r#""account""#, &mut 0).is_some());
     }
 }

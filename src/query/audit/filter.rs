@@ -12,7 +12,7 @@ use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
 
-use super::details::{DetailsPath, Scalar, contains_text, parse_terms, to_str};
+use super::details::{DetailsPath, Scalar, contains_text, fold_case, parse_terms, to_str};
 use crate::bounds::BYTES_PER_ROW;
 
 /// The shards that a query covers.
@@ -59,8 +59,10 @@ pub struct Filter {
     pub texts: BTreeMap<Field, BTreeSet<String>>,
     /// The accepted values at each path. An entry must match every path.
     pub details: BTreeMap<DetailsPath, BTreeSet<Scalar>>,
-    /// A text that one of the entry's string values must contain.
+    /// A text that one of the entry's strings or numbers must contain.
     pub contains: Option<String>,
+    /// Whether `contains` ignores case.
+    pub ignores_case: bool,
     /// Whether the caller is restricted to the tenant that this filter selects. If so, only the tenant index is used,
     /// because with other indexes or value filters the page boundaries would leak information about other tenants' entries.
     pub is_confined: bool,
@@ -80,16 +82,16 @@ impl Filter {
     /// earlier, when the request is parsed.
     ///
     /// # Errors
-    /// `invalid_field` for an empty `type` or `action`, an empty or long `contains`, or a range of times that ends
-    /// before it starts.
+    /// `invalid_field` for a value that no entry can have in its field, an empty or long `contains`, `ignores_case` without
+    /// `contains`, or a range of times that ends before it starts.
     pub fn validate(&self) -> Result<()> {
         for (field, texts) in &self.texts {
-            // No entry has such a value, so the client has probably left a variable unset.
-            if matches!(field, Field::Type | Field::Action | Field::WrittenBy) && texts.contains("")
-            {
-                let message = format!("{}: must not be empty", field.name());
-                return Err(Error::invalid_field(message));
+            if let Some(why) = texts.iter().find_map(|text| explain_impossible(*field, text)) {
+                return Err(Error::invalid_field(format!("{}: {why}", field.name())));
             }
+        }
+        if self.ignores_case && self.contains.is_none() {
+            return Err(Error::invalid_field("ignoreCase: only allowed with contains"));
         }
         if self.contains.as_ref().is_some_and(|text| !(1..=NAME_BYTES_MAX).contains(&text.len())) {
             let message = format!("contains: expected a string of 1 to {NAME_BYTES_MAX} bytes");
@@ -144,7 +146,8 @@ impl Filter {
     pub(crate) fn build_needles(&self) -> Vec<Finder<'static>> {
         let single = self.details.values().filter(|accepted| accepted.len() == 1).flatten();
         let strings = single.map(Scalar::as_json).filter(|json| json.starts_with('"'));
-        strings.chain(self.contains.as_deref()).map(|text| Finder::new(text).into_owned()).collect()
+        let contained = self.contains.as_deref().filter(|_| !self.ignores_case);
+        strings.chain(contained).map(|text| Finder::new(text).into_owned()).collect()
     }
 
     /// Returns true if an entry's body matches `details` and `contains`. Adds the cost of parsing to `rows_read`.
@@ -165,6 +168,31 @@ impl Filter {
                 return Ok(false);
             }
         }
-        Ok(self.contains.as_ref().is_none_or(|text| contains_text(body, text)))
+        Ok(self.contains.as_ref().is_none_or(|text| match self.ignores_case {
+            true => contains_text(body, &fold_case(text), true),
+            false => contains_text(body, text, false),
+        }))
     }
+}
+
+/// Returns why a filter for `text` in `field` is a mistake, which would otherwise look like the absence of entries.
+fn explain_impossible(field: Field, text: &str) -> Option<&'static str> {
+    match field {
+        // The client has probably left a variable unset.
+        Field::Type | Field::Action | Field::WrittenBy if text.is_empty() => {
+            Some("must not be empty")
+        }
+        Field::Ip if is_network(text) => Some(
+            "expected one address, not a network or a pattern; to find a prefix such as 192.0.2., use contains",
+        ),
+        _ => None,
+    }
+}
+
+/// Returns true for a network, such as `192.0.2.0/24`, and for a pattern, such as `192.0.2.*`.
+fn is_network(text: &str) -> bool {
+    let is_cidr = text.split_once('/').is_some_and(|(address, bits)| {
+        address.parse::<std::net::IpAddr>().is_ok() && bits.parse::<u8>().is_ok()
+    });
+    is_cidr || text.ends_with(".*") || text.ends_with(":*")
 }

@@ -142,7 +142,16 @@ pub fn query(body: &[u8]) -> Verdict {
 
     // Destructure without `..`, so that adding a field to `Filter` causes a compile error until
     // this round-trip check covers it.
-    let Filter { start_ms, end_ms, texts, details: _, contains, is_confined: _, order } = filter;
+    let Filter {
+        start_ms,
+        end_ms,
+        texts,
+        details: _,
+        contains,
+        ignores_case,
+        is_confined: _,
+        order,
+    } = filter;
     let mut written = json!({
         "order": match order { Order::Asc => "asc", Order::Desc => "desc" },
         "limit": limit,
@@ -158,6 +167,7 @@ pub fn query(body: &[u8]) -> Verdict {
     }
     if let Some(text) = contains {
         written["contains"] = json!(text);
+        written["ignoreCase"] = json!(ignores_case);
     }
     let mut written = written.to_string();
     if let Some(details) = details_json(filter) {

@@ -60,7 +60,16 @@ pub fn parameters(text: &[u8]) -> Verdict {
 
     // Destructure without `..`, so that adding a field to `Filter` causes a compile error until
     // this round-trip check covers it.
-    let Filter { start_ms, end_ms, texts, details: _, contains, is_confined: _, order } = &filter;
+    let Filter {
+        start_ms,
+        end_ms,
+        texts,
+        details: _,
+        contains,
+        ignores_case,
+        is_confined: _,
+        order,
+    } = &filter;
     let mut rebuilt = match format.as_str() {
         "Json" => "format=json",
         "Ndjson" => "format=ndjson",
@@ -88,7 +97,7 @@ pub fn parameters(text: &[u8]) -> Verdict {
             .expect("writing to a String cannot fail");
     }
     if let Some(text) = contains {
-        write!(rebuilt, "&contains={}", percent_encoded(text))
+        write!(rebuilt, "&ignoreCase={ignores_case}&contains={}", percent_encoded(text))
             .expect("writing to a String cannot fail");
     }
     rebuilt += match order {

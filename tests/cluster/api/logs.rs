@@ -116,6 +116,7 @@ async fn log_shipper_batches_are_accepted_or_rejected_as_a_whole(api: &Api) {
     let log = api.query(1, &json!({"type": "shipped", "order": "asc"})).await;
     let entries = log["entries"].as_array().expect("entries");
     let actions: Vec<_> = entries.iter().map(|entry| entry["action"].as_str().unwrap()).collect();
-    assert_eq!(actions, ["none", "own", "none", "none", "none", "none", "one", "one"]);
+    assert_eq!(actions, ["none", "none", "none", "none", "none", "none", "one", "one"]);
+    assert_eq!(entries[1]["action#2"], "own");
     assert_eq!((&entries[3]["n"], &entries[3]["action#2"]), (&json!(4), &json!(7)));
 }

@@ -174,7 +174,8 @@ async fn expired_entries_are_archived_and_queries_report_the_archived_range() {
         let entry = json!({"type": "t", "action": "a", "userId": user});
         api.log_at(1, &format!("{log}/log"), entry.to_string()).await;
     }
-    run_command(api, "legal-hold put by-an-admin --reason r --since 1 --until 2").await;
+    run_command(api, "legal-hold put by-an-admin --reason r --since 2001-01-01 --until 2001-01-02")
+        .await;
 
     for (log, id) in logs.iter().zip(&ids) {
         let until_ms = wait_expired(api, log, "t").await["archivedUntil"].as_u64().expect("a time");

@@ -68,8 +68,8 @@ async fn query_export_count_and_redaction_select_the_same_entries() {
     for (filter, expected) in [
         (json!({"type": ["order", "other", "order", "none"]}), "eb"),
         (json!({"type": ["login", "order"], "userId": [7, "bob"]}), "cba"),
-        (json!({"details": {"http.status": 404}}), "c"),
-        (json!({"details": {"http.status": [200, "404"]}}), "da"),
+        (json!({"details": {"http.status": 404}}), "dc"),
+        (json!({"details": {"http.status": [200, "404"]}}), "dca"),
         (json!({"userId": "bob", "details": {"http.status": [200, 404]}}), "c"),
         (json!({"details": {"total": 10.5, "paid": true}}), "b"),
         (json!({"details": {"total": 10.5, "paid": false}}), ""),
@@ -195,4 +195,51 @@ async fn invalid_search_filter_is_rejected() {
     ] {
         api.post(1, path, body).await.problem(400, code);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shipped_event_is_found_by_what_was_sent_with_the_api_and_the_command() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    let event = json!({"id": "evt_1", "type": "invoice.paid", "org": 42, "user": 7, "order": 1717, "by": "Ada Lovelace"});
+    // A full block has a value filter, which must not hide a renamed field.
+    let events = [vec![event], vec![json!({"org": "other"}); 1000]].concat();
+    let path = "/log/batch?type=stripe&action=/type&tenant=/org&userId=/user";
+    assert_eq!(api.post(1, path, json!(events).to_string()).await.status, 200);
+
+    for (filter, options) in [
+        (
+            json!({"type": "stripe", "action": "invoice.paid"}),
+            "--type stripe --action invoice.paid",
+        ),
+        (json!({"tenant": 42, "userId": 7}), "--tenant 42 --user 7"),
+        (json!({"tenant": "42"}), "--tenant 42 --binding AUDIT_LOGGER"),
+        (json!({"details": {"id": "evt_1"}}), "--detail id=evt_1"),
+        (json!({"details": {"clientId": "evt_1"}}), "--detail clientId=evt_1"),
+        (json!({"details": {"type": "invoice.paid"}}), "--detail type=invoice.paid"),
+        (json!({"details": {"order": "1717"}}), "--detail order=1717"),
+        (json!({"contains": "LOVELACE", "ignoreCase": true}), "--contains LOVELACE --ignore-case"),
+    ] {
+        assert_eq!(api.query(1, &filter).await["count"], 1, "{filter}");
+        assert_eq!(cluster.command_ok(&format!("count {options}")).await, "1\n", "{options}");
+        let exported = cluster.command_ok(&format!("export --format ndjson {options}")).await;
+        assert_eq!(exported.lines().count(), 1, "{options}");
+    }
+    assert_eq!(api.query(1, &json!({"contains": "LOVELACE"})).await["count"], 0);
+    assert!(
+        cluster.command_ok("query --tenant 42 --wide").await.contains(r#""by":"Ada Lovelace""#)
+    );
+    assert_eq!(cluster.command_ok("count --binding tallykeep.usage").await, "0\n");
+
+    for (filter, expected) in [
+        (json!({"ip": "192.0.2.0/24"}), "not a network"),
+        (json!({"ip": ["::1", "192.0.2.*"]}), "not a network"),
+        (json!({"details": {"/org": 42}}), "joined by dots"),
+        (json!({"details": {"status!": "paid"}}), "no negations"),
+        (json!({"userId": "ADA", "ignoreCase": true}), "only allowed with contains"),
+    ] {
+        let detail = api.post(1, "/query", filter.to_string()).await.problem(400, "invalid_field");
+        assert!(detail.contains(expected), "{filter}: {detail}");
+    }
+    assert_eq!(cluster.command("export --bundle --contains Ada").await.0, Some(2));
 }

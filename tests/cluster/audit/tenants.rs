@@ -197,7 +197,7 @@ async fn invalid_tenant_name_is_never_assigned_to_an_entry_or_a_token() {
     let api = cluster.api();
     let long = json!("x".repeat(NAME_BYTES_MAX + 1)).to_string();
     let invalid: [&[u8]; 6] =
-        [long.as_bytes(), b"7", br#""""#, br#""a\n""#, br#""\ud800""#, b"\"M\xfcller\""];
+        [long.as_bytes(), b"true", br#""""#, br#""a\n""#, br#""\ud800""#, b"\"M\xfcller\""];
     for tenant in invalid {
         let body_with =
             |rest: &str| [b"{", rest.as_bytes(), br#""tenant":"#, tenant, b"}"].concat();

@@ -150,7 +150,7 @@ pub async fn batch_with_an_idempotency_key_is_logged_once(cluster: &TestCluster,
         "--batch",
         file.to_str().expect("a path"),
         "--idempotency-key",
-        "nightly",
+        "nightly;ttl=3600",
         "--json",
     ];
     fs::write(&file, lines(1500)).expect("a file");

@@ -37,7 +37,10 @@ fn grant(id: &str, amount: u64) -> Value {
 
 /// Creates an API token with one scope, and returns a client that authenticates with the token.
 pub(super) async fn with_token(api: &Api, name: &str, scope: &str, prefixes: &[&str]) -> Api {
-    let new = json!({"name": name, "scopes": [scope], "namePrefixes": prefixes});
+    let mut new = json!({"name": name, "scopes": [scope]});
+    if !prefixes.is_empty() {
+        new["namePrefixes"] = json!(prefixes);
+    }
     api.with_token(api.post(1, "/admin/tokens", new.to_string()).await.json()["token"].as_str())
 }
 

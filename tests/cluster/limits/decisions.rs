@@ -97,3 +97,45 @@ async fn all_limits_of_a_metered_policy_are_listed_but_only_deciding_ones_set_he
     post(api, "/terms", json!({"block": {}})).await;
     assert_eq!(check(api, 1).await.header("ratelimit-policy"), r#""default";q=0"#);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_lists_the_denials_of_all_reachable_nodes_with_their_reasons() {
+    let mut cluster = TestCluster::start().await;
+    let api = cluster.api().clone();
+    api.put(1, "/admin/policies/api", &policy(100, now_ms(&api).await)).await;
+    let request = |cost: u64| {
+        json!({"type": "api", "identifier": "acme", "cost": {"tokens": cost}}).to_string()
+    };
+    assert_eq!(api.post(1, "/reserve", request(60)).await.status, 200);
+    for node in api.ids() {
+        assert_eq!(api.post(node, "/check", request(800)).await.status, 429);
+    }
+    let silent = cluster.follower().await;
+    assert_eq!(api.post(silent, "/check", request(50)).await.status, 429);
+    let list = async |node| {
+        let body = api.get_json(node, "/admin/denials?identifier=acme").await;
+        let denials = body["denials"].as_array().unwrap().iter();
+        let summarize = |it: &Value| {
+            json!([it["reason"], it["limit"], it["count"], it["cost"], it["remaining"]])
+        };
+        let mut denials = Vec::from_iter(denials.map(summarize));
+        denials.sort_by_key(ToString::to_string);
+        json!([denials, body["unreachableNodes"]])
+    };
+    for node in api.ids() {
+        let denials = json!([
+            ["insufficient_credits", "tokens", 3, 800, 40],
+            ["open_reservations", "tokens", 1, 50, 40]
+        ]);
+        assert_eq!(list(node).await, json!([denials, []]));
+    }
+    assert_eq!(
+        api.get_json(1, "/admin/limiters/RATE_LIMITER/name/api%3Aacme").await["limits"][1]["held"],
+        60
+    );
+
+    cluster.pause(silent);
+    let denials = json!([["insufficient_credits", "tokens", 2, 800, 40]]);
+    assert_eq!(list(silent % 3 + 1).await, json!([denials, [silent]]));
+    cluster.resume(silent);
+}

@@ -4,6 +4,7 @@ mod billing;
 mod credits;
 mod decisions;
 mod idempotency;
+mod input;
 mod policies;
 mod reservations;
 mod soft;

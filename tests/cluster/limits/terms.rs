@@ -144,7 +144,7 @@ async fn invalid_plans_and_per_customer_settings_are_rejected_without_effect() {
         (json!({"hour": {"burst": 2}}), "only allowed with token-bucket"),
         (json!({"hour": {"alertRemaining": [0]}}), "only allowed with metered"),
         (json!({"tokens": {"requests": 0, "alertPercents": [80]}}), "allowance of 0"),
-        (json!({"hour": {"expiresTime": 5}}), "expected a time in the future"),
+        (json!({"hour": {"requests": 1, "expiresTime": 5}}), "expected a time in the future"),
     ] {
         let terms = post(api, "/terms", json!({"overrides": limits})).await;
         assert!(terms.problem(400, "invalid_field").contains(part), "{}", terms.text());

@@ -98,6 +98,10 @@ BEYOND_SCHEMAS_TEXTS = (
     "appears twice",
     "with %2F for /",
     "no descriptor of Envoy",
+    "looks like seconds",
+    "only allowed with contains",
+    "not a network",
+    "by limit name",
 )
 
 # Creating an API token fails if the request names an unknown binding or has conflicting fields.

@@ -82,7 +82,9 @@ async fn send_batch(
         let request = args.target.route(Request::post(["log", "batch"], body));
         let response = match &args.idempotency_key {
             Some(key) => {
-                let key = format!("{key}:{}", lines[0].number);
+                // The line number belongs to the key, and not to its lifetime.
+                let (name, ttl) = key.split_at(key.rfind(";ttl=").unwrap_or(key.len()));
+                let key = format!("{name}:{}{ttl}", lines[0].number);
                 client.with_idempotency_key(&key)?.call(&request).await?
             }
             None => client.call(&request).await?,

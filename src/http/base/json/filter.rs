@@ -22,6 +22,7 @@ pub(crate) fn build_filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Fi
     let mut filter = Filter {
         start_ms: raw.start_time.map(TimeMs::get),
         end_ms: raw.end_time.map(TimeMs::get),
+        ignores_case: raw.ignore_case,
         ..Filter::default()
     };
     let texts: [_; Field::ALL.len()] = raw.texts;
@@ -30,9 +31,9 @@ pub(crate) fn build_filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Fi
         let expected = match field {
             Field::Type | Field::Action | Field::WrittenBy => "a string",
             Field::UserId | Field::Ip => "a string or a number",
-            Field::Tenant => {
-                &format!("a string of 1 to {NAME_BYTES_MAX} bytes without control characters")
-            }
+            Field::Tenant => &format!(
+                "an integer or a string of 1 to {NAME_BYTES_MAX} bytes without control characters"
+            ),
         };
         let texts = parse_values(field.name(), json.get(), expected, |json| {
             normalize_value(source, field, json)
@@ -79,8 +80,9 @@ pub(crate) fn parse_details_filter(json: &[u8]) -> Result<BTreeMap<DetailsPath, 
         let path =
             DetailsPath::parse(&serde_json::from_str::<String>(name).map_err(json_syntax_error)?)?;
         let name = format!("details.{}", path.as_str());
-        let values = parse_values(&name, json, "a string, a number or a boolean", Scalar::parse)?;
-        if details.insert(path, values).is_some() {
+        let expected = "a string, a number or a boolean";
+        let values = parse_values(&name, json, expected, Scalar::parse_spellings)?;
+        if details.insert(path, values.into_iter().flatten().collect()).is_some() {
             return Err(Error::invalid_field(format!("duplicate field `{name}`")));
         }
         if details.len() > FILTER_PATHS_MAX {

@@ -79,8 +79,8 @@ impl Mapping {
         array.ok_or_else(why)
     }
 
-    /// Converts an event from a log shipper into an audit entry. The rules only add missing fields, except that they
-    /// overwrite `tenant`: it decides who may read the entry, so the event must not choose it.
+    /// Converts an event from a log shipper into an audit entry. The rules override the event's own fields, which are then
+    /// renamed. If the rule for `tenant` matches nothing, the entry has no tenant: an event must not choose who may read it.
     ///
     /// # Errors
     /// See [`parse_entry`].
@@ -91,21 +91,17 @@ impl Mapping {
         token_id: Option<&str>,
     ) -> Result<LogEntry> {
         let parse_entry = |event: &[u8], tenants| parse_entry(event, tenants, token_id);
-        let event = self.add_missing_fields(event);
+        let original = event;
+        let event = self.add_fields(original);
         let Some(rule) = &self.tenant else { return parse_entry(&event, tenants) };
-        // Among duplicate fields, the first keeps its name.
-        let with = |tenant: &[u8], tenants| match event.trim_ascii_start().strip_prefix(b"{") {
-            Some(rest) => {
-                let comma = if rest.trim_ascii() == b"}" { "" } else { "," };
-                parse_entry(&[br#"{"tenant":"#, tenant, comma.as_bytes(), rest].concat(), tenants)
-            }
-            None => parse_entry(&event, tenants),
+        let with = |tenant: &[u8], tenants| {
+            parse_entry(&prepend_fields(&[("tenant", tenant.into())], &event), tenants)
         };
         let found = |tenant: &[u8], tenants| match rule.as_str() {
             "/tenant" => parse_entry(&event, tenants),
             _ => with(tenant, tenants),
         };
-        match (evaluate_rule(rule, &event), tenants) {
+        match (evaluate_rule(rule, original), tenants) {
             (Some(tenant), TenantRule::Any) => found(&tenant, TenantRule::Mapped),
             (Some(tenant), _) => found(&tenant, tenants),
             (None, TenantRule::Any) => match parse_entry(&event, tenants)? {
@@ -117,41 +113,47 @@ impl Mapping {
         }
     }
 
-    /// Adds the missing [`MAPPED_FIELDS`] to an event. Returns the event unchanged if it is not a JSON object.
-    fn add_missing_fields<'a>(&self, event: &'a [u8]) -> Cow<'a, [u8]> {
+    /// Adds the [`MAPPED_FIELDS`] that have a rule to an event. Returns the event unchanged if it is not a JSON object.
+    fn add_fields<'a>(&self, event: &'a [u8]) -> Cow<'a, [u8]> {
         if self.members.iter().all(Option::is_none) {
             return event.into();
         }
         let source = Source::new(event);
         let Ok(own) = source.field_values(MAPPED_FIELDS) else { return event.into() };
-        let mut object = event.trim_ascii_end().strip_suffix(b"}").unwrap_or_default().to_vec();
-        let mut is_empty = object.trim_ascii() == b"{";
-        let rules = MAPPED_FIELDS.into_iter().zip(&self.members).zip(own);
-        for ((name, rule), own) in rules {
-            let is_required = matches!(name, "type" | "action");
-            let has_own = match own {
-                None | Some("null") => false,
-                Some(value) => !is_required || is_nonempty_string(value),
-            };
-            if has_own {
-                continue;
-            }
+        let mut added = Vec::new();
+        for ((name, rule), own) in MAPPED_FIELDS.into_iter().zip(&self.members).zip(own) {
             let Some(rule) = rule.as_deref() else { continue };
+            let is_required = matches!(name, "type" | "action");
             let value = match evaluate_rule(rule, event) {
-                // `type` and `action` must be strings.
+                // `type` and `action` must be non-empty strings.
                 Some(value) if is_required && !value.starts_with(b"\"") => {
                     Value::from(String::from_utf8_lossy(&value)).to_string().into_bytes()
                 }
                 Some(value) if !is_required || value != b"\"\"" => value,
-                _ if is_required => UNKNOWN.into(),
+                _ if is_required && !own.is_some_and(is_nonempty_string) => UNKNOWN.into(),
                 _ => continue,
             };
-            let comma = if std::mem::take(&mut is_empty) { "" } else { "," };
-            object.extend([format!("{comma}\"{name}\":").as_bytes(), &value].concat());
+            if own.is_none_or(|own| source.original_bytes(own) != value) {
+                added.push((name, value));
+            }
         }
-        object.push(b'}');
-        object.into()
+        prepend_fields(&added, event).into()
     }
+}
+
+/// Inserts fields at the beginning of a JSON object, because the first of several fields with one name keeps that name.
+/// Returns anything but an object unchanged.
+fn prepend_fields(fields: &[(&str, Vec<u8>)], object: &[u8]) -> Vec<u8> {
+    let Some(rest) = object.trim_ascii_start().strip_prefix(b"{") else { return object.to_vec() };
+    let mut extended = vec![b'{'];
+    for (name, value) in fields {
+        extended.extend([b"\"", name.as_bytes(), b"\":", value, b","].concat());
+    }
+    if rest.trim_ascii() == b"}" {
+        extended.pop_if(|last| *last == b',');
+    }
+    extended.extend_from_slice(rest);
+    extended
 }
 
 /// Returns the JSON value that a mapping rule produces: the value in `event` if the rule is a JSON Pointer, and
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_mapping_in_the_url_supplies_the_audit_fields_that_an_event_lacks() {
+    fn a_field_mapping_in_the_url_sets_the_audit_fields_and_keeps_those_of_the_event() {
         let query = "type=github&action=/action&userId=/sender/login&ip=/from/1";
         assert_eq!(
             mapped(
@@ -208,7 +210,17 @@ mod tests {
         assert_eq!(mapped(query, "{}"), r#""type":"github","action":"unknown","details":{}"#);
         assert_eq!(
             mapped(query, r#"{"type":"own","action":"","userId":"own","sender":{"login":"ada"}}"#),
-            r##""type":"own","action":"unknown","userId":"own","details":{},"sender":{"login":"ada"},"action#2":"","altered":[{"path":"/action#2","how":"renamed"}]"##
+            concat!(
+                r#""type":"github","action":"unknown","userId":"ada","details":{},"#,
+                r##""type#2":"own","action#2":"","userId#2":"own","sender":{"login":"ada"},"altered":["##,
+                r##"{"path":"/type#2","how":"renamed"},{"path":"/action#2","how":"renamed"},"##,
+                r##"{"path":"/userId#2","how":"renamed"}]"##,
+            )
+        );
+        // A pointer that matches nothing leaves the event's own value.
+        assert_eq!(
+            mapped("action=/verb&userId=/user", r#"{"type":"t","action":"own","userId":"u"}"#),
+            r#""type":"t","action":"own","userId":"u","details":{}"#
         );
         assert_eq!(
             mapped("type=t&action=/a~1b/c", r#"{"a/b":{"c":{"d":7}}}"#),
@@ -261,7 +273,7 @@ mod tests {
             (
                 "HashiCorp Vault",
                 r#"{"type":"request","auth":{"display_name":"ada"},"request":{"operation":"update","remote_address":"::1"}}"#,
-                r#""type":"request","action":"update","userId":"ada","ip":"::1""#,
+                r#""type":"vault","action":"update","userId":"ada","ip":"::1""#,
             ),
             (
                 "Caddy",

@@ -15,7 +15,7 @@ use tallykeep_api_types::{Endorsement, SuccessResponse};
 use tallykeep_cosign::SignRequest;
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::{ObjectRef, Settings, Shard};
-use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::bounded::EntryTimeMs;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::audit::tree::{self, LocatedEntry};
 use tallykeep_query::{Filter, Scope};
@@ -55,7 +55,7 @@ async fn prove(
     filter: Filter,
     ProofParameters { id, timestamp }: ProofParameters,
 ) -> HttpResult {
-    let found = find_entry(api, scope, filter, &id, timestamp.map(TimeMs::get)).await?;
+    let found = find_entry(api, scope, filter, &id, timestamp.map(EntryTimeMs::get)).await?;
     let proof = api.cosign.prove(found).await?;
     Ok(file_response(TEXT, proof.to_text().into()))
 }

@@ -21,7 +21,7 @@ use tallykeep_machine::{
     keys,
 };
 use tallykeep_primitives::altered::Source;
-use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::bounded::EntryTimeMs;
 use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::bounds::REDACT_LOGS_MAX;
@@ -51,7 +51,7 @@ pub(crate) async fn redact(
     api.guard.record.check_writable(None, Some(&object))?;
     let new: NewRedaction = body.parse_strict()?;
     set_audit_details(json!(&new));
-    let at_ms = new.timestamp.map(TimeMs::get);
+    let at_ms = new.timestamp.map(EntryTimeMs::get);
     let scope = Scope::Object(object.clone());
     let filter = Filter::default();
     let namespace = object.namespace;
@@ -204,7 +204,10 @@ fn validate_filter(filter: &Filter) -> Result<()> {
         return Err(Error::invalid_field(why));
     }
     let is_id_part = |text: &str| {
-        text.len() < 20 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'))
+        let is_digit = |byte: u8| {
+            byte.is_ascii_hexdigit() && (filter.ignores_case || !byte.is_ascii_uppercase())
+        };
+        text.len() < 20 && text.bytes().all(|byte| byte == b'-' || is_digit(byte))
     };
     if filter.contains.as_deref().is_some_and(is_id_part) {
         let why = "contains: this text would also match the ids of unrelated entries; use details";

@@ -9,7 +9,7 @@ use axum::response::Response;
 use serde_json::json;
 
 use tallykeep_api_types as api;
-use tallykeep_api_types::{HOW_TO_CONFIRM, SettingsChange};
+use tallykeep_api_types::{HOW_TO_CONFIRM, QuotaChange, SettingsChange};
 use tallykeep_archive::Archive;
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Outcome, Rejection, Settings, SettingsRecord};
@@ -93,6 +93,9 @@ fn merge_change(api: &Api, mut settings: Settings, change: &SettingsChange) -> R
         if binding == usage_log::NAME {
             let why = format!("quotas: {binding} has none, because no statement may be rejected");
             return Err(Error::invalid_field(why));
+        }
+        if *change == QuotaChange::default() {
+            return Err(Error::invalid_field(format!("quotas: {binding}: must not be empty")));
         }
         let quota = settings.quotas.entry(api.bindings.find(binding)?.namespace.id()).or_default();
         if let Some(max) = change.object_max_bytes {

@@ -112,6 +112,7 @@ fn limit_counts(
         limit: None,
         remaining: None,
         balance: None,
+        held: None,
     };
     let policy = rule.map_or_else(Vec::new, |rule| rule.peek(counters, account, now_ms));
     let of_policy = policy.iter().map(|(limit, limit_decision)| {
@@ -127,6 +128,7 @@ fn limit_counts(
             count,
             reset_time: (count > 0).then_some(limit_decision.reset_ms),
             balance: limit_decision.balance,
+            held: limit_decision.held,
             limit: Some(limit_decision.limit),
             remaining: Some(limit_decision.remaining),
             ..shown

@@ -1,6 +1,7 @@
 //! Rate limits: checks and reservations.
 
 pub(crate) mod check;
+pub(crate) mod denials;
 pub(crate) mod domains;
 pub(crate) mod envoy;
 pub(crate) mod grants;

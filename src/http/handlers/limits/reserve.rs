@@ -237,7 +237,19 @@ pub(crate) async fn commit(
 }
 
 /// `POST /reservations/{reservation}/release`: refunds the whole reserved cost.
-pub(crate) async fn release(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
+pub(crate) async fn release(
+    State(api): ApiState,
+    scope: ObjectScope,
+    uri: Uri,
+    body: Payload,
+) -> HttpResult {
+    #[derive(serde::Deserialize)]
+    struct NoFields {}
+
+    // A caller that sends a `cost` expects a part of the reservation to remain billed.
+    if !body.bytes().is_empty() {
+        body.parse_strict::<NoFields>()?;
+    }
     Ok(json_response(&settle(&api, scope, &uri, Settlement::Release).await?))
 }
 

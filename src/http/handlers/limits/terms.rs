@@ -11,7 +11,7 @@ use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::{Limit, validate_anchor_time};
 use tallykeep_primitives::scopes::Scopes;
-use tallykeep_primitives::terms::{Term, TermsChange};
+use tallykeep_primitives::terms::{LimitChange, Term, TermsChange};
 
 use super::envoy;
 use crate::base::error::{self, HttpResult};
@@ -78,6 +78,11 @@ fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result
     let TermsChange { plan, pending_plan, overrides, block, billing_period, .. } = change;
     for (key, limit) in overrides {
         limit.validate(key, &before.limits).map_err(|why| format!("overrides: {why}"))?;
+        if *limit == (LimitChange { expires_time: limit.expires_time, ..LimitChange::default() }) {
+            return Err(format!(
+                "overrides: {key}: must not be empty; to end an override, use removeOverrides"
+            ));
+        }
     }
     let is_known = |key: &str| {
         before.entry.terms.overrides.contains_key(key)
@@ -102,12 +107,10 @@ fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result
     if let Some(at_ms) = times.flatten().find(|at_ms| *at_ms <= now_ms) {
         return Err(format!("expiresTime: expected a time in the future, but got {at_ms}"));
     }
-    // A webhook may arrive late. An older time is probably in seconds.
+    // A webhook may arrive late, but not this late.
     let pending_ms = pending_plan.as_ref().and_then(|pending| pending.time).map(TimeMs::get);
     if pending_ms.is_some_and(|at_ms| at_ms < now_ms.saturating_sub(LATE_USAGE_MS_MAX)) {
-        return Err(
-            "pendingPlan.time: expected ms since the Unix epoch, at most 35 days ago".into()
-        );
+        return Err("pendingPlan.time: expected a time at most 35 days ago".into());
     }
     validate_anchor_time(billing_period.as_ref().and_then(|period| period.anchor_time))
 }

@@ -414,7 +414,30 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> ApplyResult<Outco
     }
     let rule = validate_refund(tx, refund, &unmatched)?;
 
-    // Refund the unmetered limits.
+    // The metered limits come first, and are written last, because they can reject the refund.
+    let mut metered = BTreeMap::new();
+    let mut billed = None;
+    if let RefundScope::Billed { type_, at_ms, author } = scope
+        && let Some(rule) = &rule
+    {
+        let at_ms = at_ms.unwrap_or(now_ms).min(now_ms);
+        let billed = billed.insert(LoadedAccount::read(tx, object.namespace, type_, identifier)?);
+        let mut lowered_count = 0;
+        for limit in rule.metered_limits().filter(|limit| amount.applies_to(limit)) {
+            let mut meter = billed.meter(&tx.rows, rule, limit);
+            let returned = meter.refund(amount.for_limit(limit), at_ms, author.as_deref())?;
+            if returned.total() > 0 || returned.unrefunded > 0 {
+                lowered_count += 1;
+                unmatched.retain(|name| *name != limit.key());
+            }
+            metered.insert(limit.key().into_owned(), returned);
+        }
+        // Metered limits count different things, such as tokens and images, so one number is meant for only one of them.
+        if lowered_count > 1 && amount.by_name.is_empty() {
+            return Err(Rejection::AmbiguousRefund.into());
+        }
+    }
+
     let before = counters.clone();
     let is_in_scope = |stored: &LimitCounter| match scope {
         RefundScope::All(_) | RefundScope::Billed { .. } => !is_backdated,
@@ -422,29 +445,15 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> ApplyResult<Outco
             rule.as_ref().is_some_and(|rule| rule.find_by_counter(&stored.limit).is_some())
         }
     };
-    let mut requests = counters.refund(amount, is_in_scope, now_ms);
+    let unmetered = counters.refund(amount, is_in_scope, now_ms);
+    let requests = metered.values().map(|returned| returned.total()).fold(unmetered, u64::max);
     if *counters != before {
         // A sliding window or a bucket may have ended now.
         counters.remove_expired(now_ms);
         loaded.write(tx)?;
     }
 
-    // Refund the metered limits.
-    let mut metered = BTreeMap::new();
-    if let RefundScope::Billed { type_, at_ms, author } = scope
-        && let Some(rule) = &rule
-    {
-        let at_ms = at_ms.unwrap_or(now_ms).min(now_ms);
-        let mut billed = LoadedAccount::read(tx, object.namespace, type_, identifier)?;
-        for limit in rule.metered_limits().filter(|limit| amount.applies_to(limit)) {
-            let mut meter = billed.meter(&tx.rows, rule, limit);
-            let returned = meter.refund(amount.for_limit(limit), at_ms, author.as_deref())?;
-            requests = requests.max(returned.total());
-            if returned.total() > 0 || returned.unrefunded > 0 {
-                unmatched.retain(|name| *name != limit.key());
-            }
-            metered.insert(limit.key().into_owned(), returned);
-        }
+    if let Some(billed) = billed {
         billed.write(tx)?;
     }
     Ok(Outcome::Refunded { requests, unmatched, metered })

@@ -134,7 +134,7 @@ pub(super) enum MachineCommand {
         /// The plan to switch to later, or `none`. The switch happens at the time `from`, which defaults to the end of
         /// the billing period.
         #[arg(key)] pending: Option<String>,
-        #[arg(key)] from: Option<TimeMs>,
+        #[arg(key)] from: Option<u64>,
         #[arg(key)] anchor: Option<u64>,
         #[arg(key)] zone: Option<TimeZone>,
         #[arg(key, optional)] confirm: bool,
@@ -389,7 +389,8 @@ impl Runner {
                 change.plan = plan;
                 if let Some(name) = pending {
                     let plan = (name != "none").then(|| name.parse()).transpose()?;
-                    change.pending_plan = Some(NewPendingPlan { plan, time: from });
+                    let time = from.map(TimeMs::new).transpose()?;
+                    change.pending_plan = Some(NewPendingPlan { plan, time });
                 }
                 let period = BillingPeriod { anchor_time: anchor, time_zone: zone };
                 change.billing_period = (period != BillingPeriod::default()).then_some(period);

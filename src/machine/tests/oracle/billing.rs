@@ -420,28 +420,36 @@ impl Oracle {
     /// Sends a refund, and verifies the amounts that it returns (rules 18 and 19 of `counting.md`).
     fn refund(&mut self, amount: Cost, at_ms: Option<u64>, is_billed: bool) -> TestResult {
         let now_ms = self.server.now_ms;
-        let mut returned = BTreeMap::new();
-        for limit in self.terms().limits {
-            match (find_cost(&amount, &limit), limit.metered) {
-                (Some(amount), false) if at_ms.is_none() => self.unmetered.refund(now_ms, amount),
-                (Some(amount), true) if is_billed => {
-                    let payment =
-                        self.account(&limit.key()).refund(at_ms.unwrap_or(now_ms), amount);
-                    if payment != Returned::default() {
-                        self.refunds.push((limit.key().into_owned(), payment));
-                    }
-                    returned.insert(limit.key().into_owned(), payment);
-                }
-                _ => {}
-            }
-        }
         let scope = match is_billed {
             true => RefundScope::Billed { type_: TYPE.into(), at_ms, author: None },
             false => RefundScope::All(Some(TYPE.into())),
         };
         let (object, identifier) = locate(0);
-        let outcome =
-            self.server.send(Operation::Refund(Refund { scope, object, identifier, amount }));
+        let refund = Refund { scope, object, identifier, amount: amount.clone() };
+        let limits = self.terms().limits;
+        let accounts_before = self.accounts.clone();
+        let mut returned = BTreeMap::new();
+        let mut refunds = Vec::new();
+        for limit in limits.iter().filter(|limit| limit.metered && is_billed) {
+            let Some(amount) = find_cost(&amount, limit) else { continue };
+            let payment = self.account(&limit.key()).refund(at_ms.unwrap_or(now_ms), amount);
+            if payment != Returned::default() {
+                refunds.push((limit.key().into_owned(), payment));
+            }
+            returned.insert(limit.key().into_owned(), payment);
+        }
+        let outcome = self.server.send(Operation::Refund(refund));
+        if amount.by_name.is_empty() && refunds.len() > 1 {
+            prop_assert_eq!(outcome, Outcome::Rejected(Rejection::AmbiguousRefund));
+            self.accounts = accounts_before;
+            return Ok(());
+        }
+        self.refunds.extend(refunds);
+        for limit in limits.iter().filter(|limit| !limit.metered && at_ms.is_none()) {
+            if let Some(amount) = find_cost(&amount, limit) {
+                self.unmetered.refund(now_ms, amount);
+            }
+        }
         let is_expected =
             matches!(&outcome, Outcome::Refunded { metered, .. } if *metered == returned);
         prop_assert!(is_expected, "{outcome:?}, expected {returned:?}");
