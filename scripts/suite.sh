@@ -79,6 +79,7 @@ case $suite in
     CHROMIUM_BIN=${CHROMIUM_BIN:-$(type -P chromium || type -P chromium-browser || type -P google-chrome)} ||
       { not_checked "the web page: install Chromium, or set CHROMIUM_BIN" && exit; }
     export CHROMIUM_BIN
+    npm_install clients/js
     npm_install tests/e2e/ui
     [ $# != 0 ] || set -- tests/e2e/ui/*.test.js
     node_test "$@"

@@ -69,9 +69,10 @@ function otherNodeLinks() {
 function start() {
   search.addEventListener("submit", (event) => {
     event.preventDefault();
-    navigate(link(["customer"], { identifier: search.elements.identifier.value }));
+    navigate(link(["customer"], { identifier: search.elements.identifier.value.trim() }));
   });
-  document.getElementById("token").addEventListener("click", () => token.open());
+  // What the previous token could read must not stay on the screen.
+  document.getElementById("token").addEventListener("click", async () => (await token.open()) && showView());
   // The URL hash selects the view, so the skip link cannot be a plain anchor.
   document.querySelector(".skip").addEventListener("click", (event) => {
     event.preventDefault();

@@ -119,6 +119,13 @@ export function timeTag(ms) {
   return h("time", { datetime: date.toISOString(), title: utcTime(ms), "data-ms": ms }, relativeTime(ms));
 }
 
+/** Renders an exact time in UTC, without the name of the zone: `2026-11-27 05:22:12.214`. */
+export function exactTimeTag(ms) {
+  const date = new Date(ms);
+  if (Number.isNaN(date.getTime())) return h("span", {}, String(ms));
+  return h("time", { datetime: date.toISOString() }, utcTime(ms).replace(" UTC", ""));
+}
+
 /** Updates all elements that `timeTag` has created. Called every second. */
 export function refreshTimes() {
   for (const element of document.querySelectorAll("time[data-ms]")) {

@@ -5,8 +5,8 @@ import { formatCount, utcSecond } from "./format.js";
 export const UNITS_MS = { day: 86_400_000, hour: 3_600_000, minute: 60_000, second: 1_000, millisecond: 1 };
 export const PERIODS = ["day", "week", "month", "year"];
 const WEEKDAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
-/** The units of the command line's syntax, in which months and years have their average lengths. */
-const SYNTAX_UNITS_MS = { ms: 1, s: 1e3, m: 6e4, h: 36e5, day: 864e5, month: 2_630_016e3, year: 31_557_600e3 };
+/** The units of the command line's syntax, in which a year has its average length. */
+const SYNTAX_UNITS_MS = { ms: 1, s: 1e3, m: 6e4, h: 36e5, day: 864e5, year: 31_557_600e3 };
 /** A limit in the command line's syntax, within a text. The groups are its name and the rest. */
 const SYNTAX = /(?<!\S)(?:(\S+?)=)?(\d+(?:\/(?:\d+[a-z]|day|week|month|year)|,concurrency)[^\s;]*)/g;
 
@@ -96,7 +96,7 @@ export function parseLimit({ rule, name }) {
   const [requests, window = ""] = rate.split("/");
   const limit = { name, requests: Number(requests), windowMs: 0, alertPercents: [], alertRemaining: [] };
   if (PERIODS.includes(window)) limit.period = window;
-  for (const [, number, unit] of window.matchAll(/(\d+)(year|month|day|ms|h|m|s)/g)) {
+  for (const [, number, unit] of window.matchAll(/(\d+)(year|day|ms|h|m|s)/g)) {
     limit.windowMs += number * SYNTAX_UNITS_MS[unit];
   }
   for (const [key, value] of options.map((option) => option.split("="))) {

@@ -13,15 +13,16 @@ export class Table {
   #rows = new Map();
 
   /**
-   * Creates an empty table. Each column is `{ title, cell(row), kind }`. `key(row)` returns a unique value, and
-   * `caption` describes the rows. If `kind` is `lines`, each row takes one line.
+   * Creates an empty table. Each column is `{ title, cell(row), kind, control }`, where `control` is an element for
+   * its heading. `key(row)` returns a unique value, and `caption` describes the rows. If `kind` is `lines`, each row
+   * takes one line.
    */
   constructor({ caption, columns, key, kind }) {
     this.#columns = columns;
     this.#key = key;
     this.#body = h("tbody", { role: "rowgroup" });
-    const heads = columns.map(({ title, kind }) =>
-      h("th", { scope: "col", role: "columnheader", class: kind === "number" && kind }, title),
+    const heads = columns.map(({ title, kind, control }) =>
+      h("th", { scope: "col", role: "columnheader", class: kind === "number" && kind }, title, control),
     );
     this.element = h(
       "table",

@@ -5,12 +5,16 @@ import { NONE, safeText, timeTag, escapeText, utcTime } from "../format.js";
 import { problemBox } from "../problem.js";
 import { verifyEntry } from "../proof.js";
 import { link } from "../router.js";
-import { FIELDS, logPath } from "./audit-filter.js";
+import { listValues } from "./audit-fields.js";
+import { FIELDS, logPath, parseList, toggleColumnLink, valueLink } from "./audit-filter.js";
 
 const STANDARD_FIELDS = ["id", "timestamp", "details", ...FIELDS.map(([name]) => name)];
 
-/** Shows an entry in a dialog. */
-export function showEntry(entry, log) {
+const LISTED_VALUES_MAX = 200;
+
+/** Shows an entry in a dialog. `query` contains the URL parameters of the audit view. */
+export function showEntry(entry, query) {
+  const log = query.binding;
   const more = Object.fromEntries(Object.entries(entry).filter(([name]) => !STANDARD_FIELDS.includes(name)));
   const status = h("span", { role: "status", class: "muted" });
   const copy = async () => {
@@ -38,8 +42,8 @@ export function showEntry(entry, log) {
       ["Id", h("code", {}, escapeText(entry.id))],
       ...FIELDS.map(([name, label]) => [label, fieldValue(log, name, entry[name], () => dialog.close())]),
     ]),
-    h("h3", {}, "Details"),
-    jsonBlock(entry.details, "Details"),
+    valueList(listValues(entry), query, () => dialog.close()),
+    Object.keys(entry.details ?? {}).length > 0 && [h("h3", {}, "Details"), jsonBlock(entry.details, "Details")],
     Object.keys(more).length > 0 && [h("h3", {}, "Other fields"), jsonBlock(more, "Other fields")],
     proof,
     actions(
@@ -73,6 +77,24 @@ function fieldValue(log, name, text, onNavigate) {
   const href = link(["audit"], { [name]: JSON.stringify(text), range: "all", binding: log });
   const hint = h("span", { class: "unseen" }, ` entries with this ${name}`);
   return h("span", {}, safeText(text, 512), " ", h("a", { href, onclick: onNavigate }, "find all", hint));
+}
+
+/** Renders the values of an entry's own fields, each with links that filter by it and show it as a column. */
+function valueList(values, query, onclick) {
+  if (values.length === 0) return undefined;
+  const columns = parseList(query.columns);
+  const anchor = (href, text, label) => h("a", { href, onclick, "aria-label": `${text}: ${label}` }, text);
+  const rows = values.slice(0, LISTED_VALUES_MAX).map((one) => {
+    const label = escapeText(one.path.slice(0, 200));
+    const filter = anchor(valueLink(query, one), "filter", label);
+    const column = anchor(
+      toggleColumnLink(query, one.path),
+      columns.includes(one.path) ? "remove column" : "add column",
+      label,
+    );
+    return [safeText(one.path), h("span", {}, safeText(one.text, 512), h("span", { class: "links" }, filter, column))];
+  });
+  return [h("h3", {}, "Fields"), factList(rows, { class: "facts values" })];
 }
 
 /** Renders indented JSON. `label` names it for screen readers. */

@@ -2,13 +2,14 @@
 
 import { encodePath, listBindings, withQuery } from "../api.js";
 import { field, h, searchForm, select, textInput } from "../dom.js";
-import { parseExact } from "../exact.js";
 import { bindingSelect } from "../list.js";
+import { link } from "../router.js";
 
 export const ADMIN_LOG = "tallykeep.system";
 export const USAGE_LOG = "tallykeep.usage";
 const LOGS = Object.entries({ "": "Default audit log", [ADMIN_LOG]: "Admin audit log", [USAGE_LOG]: "Usage log" });
 const ORDERS = Object.entries({ "": "Newest first", asc: "Oldest first" });
+const CASES = Object.entries({ "": "Match case", ignore: "Ignore case" });
 const RANGE_DEFAULT_MS = 86_400_000;
 const RANGES = [
   ["900000", "Last 15 minutes"],
@@ -38,40 +39,66 @@ export async function logPath(log, route, parameters = {}) {
 /** Splits a list at the commas that are outside double quotes. */
 const splitList = (text = "") => text.match(/(?=[^\s,])(?:"(?:[^"\\]|\\.)*"|[^,])+/g) ?? [];
 
-/** Returns the values that a text matches. As on the command line, `17` is a string or a number, and `"17"` a string. */
-function parseValues(text) {
+/** Parses an item of a list, which may be a JSON string. */
+function unquote(text) {
   try {
-    const type = typeof JSON.parse(text);
-    if (type !== "object") return type === "string" ? [JSON.parse(text)] : [text.trim(), parseExact(text)];
+    return text.trim().startsWith('"') ? JSON.parse(text) : text.trim();
   } catch {
-    // Most values are not JSON.
+    return text.trim();
   }
-  return [text.trim()];
 }
+
+/** Formats an item of a list, in quotes if `unquote` or `parseDetails` would otherwise misread it. */
+const quote = (text) => (/^[^\s,"=]([^,"=\n]*[^\s,"=])?$/.test(text) ? text : JSON.stringify(text));
+
+/** Parses a list of items that are separated by commas. */
+export const parseList = (text) => splitList(text).map(unquote);
 
 /** Parses `path=value, …`. A value without a path is an alternative for the preceding path. */
 function parseDetails(text) {
   const details = Object.create(null);
   let path = "";
   for (const item of splitList(text)) {
-    const [, name = path, value] = /^(?:([^="]+)=)?(.*)$/s.exec(item);
-    path = name.trim();
-    details[path] = [...(details[path] ?? []), ...parseValues(value)];
+    const [, name, value] = /^(?:("(?:[^"\\]|\\.)*"|[^="]+)=)?(.*)$/s.exec(item);
+    if (name !== undefined) path = unquote(name);
+    details[path] = [...(details[path] ?? []), unquote(value)];
   }
   return details;
 }
 
+/** Returns a link to the view `query`, narrowed to one value of a field of `FIELDS`. */
+export const fieldLink = (query, name, text) => link(["audit"], { ...query, [name]: quote(text) });
+
+/** Returns a link to the view `query`, narrowed to one value at a path. */
+export function valueLink(query, { path, text }) {
+  // A path must not begin like one of jq or like a JSON Pointer, but a field's name may.
+  const all = Object.entries({ ...parseDetails(query.details), [path.replace(/^[./]/, "details.$&")]: [text] });
+  const details = all.map(([path, texts]) => `${quote(path)}=${texts.map(quote).join(", ")}`).join(", ");
+  return link(["audit"], { ...query, details });
+}
+
+/** Returns a link to the view `query`, with a column for `path` added or, if it has one, removed. */
+export function toggleColumnLink(query, path) {
+  const paths = new Set(parseList(query.columns));
+  if (!paths.delete(path)) paths.add(path);
+  return link(["audit"], { ...query, columns: [...paths].map(quote).join(", ") });
+}
+
+/** Parses a date or a time as UTC, like the times in the list. A link then selects the same entries for every user. */
+const parseUtc = (text) => Date.parse(/T[\d:.]+$/.test(text) ? `${text}Z` : text);
+
 /** Converts the page's URL parameters to the filters of `/query`. */
-export function toFilter({ range = RANGE_DEFAULT_MS, from, to, text, details, ...lists }) {
+export function toFilter({ range = RANGE_DEFAULT_MS, from, to, text, case: textCase, details, ...lists }) {
   const filter = { contains: text, details: details && parseDetails(details) };
+  if (text && textCase === "ignore") filter.ignoreCase = true;
   for (const [name] of FIELDS) {
-    const values = splitList(lists[name]).map((item) => parseValues(item)[0]);
+    const values = parseList(lists[name]);
     if (values.length > 0) filter[name] = values;
   }
   if (Number(range) > 0) filter.startTime = Date.now() - Number(range);
-  if (from) filter.startTime = Date.parse(from);
+  if (from) filter.startTime = parseUtc(from);
   // The range includes the whole last second, or the whole last day if only a date is given.
-  if (to) filter.endTime = Date.parse(to) + (to.includes("T") ? 999 : 86_399_999);
+  if (to) filter.endTime = parseUtc(to) + (to.includes("T") ? 999 : 86_399_999);
   return filter;
 }
 
@@ -88,16 +115,19 @@ export function filterForm(query, signal) {
     ...FIELDS.map(([name, label]) => field(label, textInput(name, query[name]))),
     // An input named `contains` would hide that method of its form.
     field("Contains text", textInput("text", query.text)),
+    field("Case", select({ name: "case" }, CASES, query.case)),
     field("Details", textInput("details", query.details, { placeholder: "order.id=17", pattern: ".+=.*" })),
+    field("Columns", textInput("columns", query.columns, { placeholder: "order.id, status" })),
     field("Log", bindingSelect("AuditLogger", LOGS, query.binding, signal)),
     field("Order", select({ name: "order" }, ORDERS, query.order)),
     field("Time", range),
-    field("From", from),
-    field("To", to),
+    field("From (UTC)", from),
+    field("To (UTC)", to),
     h(
       "p",
       { class: "note" },
-      "Separate alternatives with commas. Put a value in double quotes if it contains a comma.",
+      "Separate alternatives with commas. Put a value in double quotes if it contains a comma. " +
+        "Click a value to filter by it, or a time to open its entry.",
     ),
   ]);
 }

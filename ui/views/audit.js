@@ -3,10 +3,20 @@
 import { getExactJson, nextPage } from "../api.js";
 import { actions, announce, button, fill, h } from "../dom.js";
 import { exportButton } from "./audit-export.js";
-import { filterForm, logPath, toFilter } from "./audit-filter.js";
+import { createPreview, findValues } from "./audit-fields.js";
+import {
+  FIELDS,
+  fieldLink,
+  filterForm,
+  logPath,
+  parseList,
+  toFilter,
+  toggleColumnLink,
+  valueLink,
+} from "./audit-filter.js";
 import { showHistogram } from "./audit-histogram.js";
 import { showEntry } from "./audit-entry.js";
-import { utcTime, safeText, timeTag } from "../format.js";
+import { escapeText, exactTimeTag, safeText } from "../format.js";
 import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { Table } from "../table.js";
@@ -15,11 +25,62 @@ const PAGE_ENTRIES = 50;
 /** Maximum number of entries that the page keeps while it follows the log. */
 const FOLLOWED_MAX = 500;
 const FOLLOW_MS = 2_000;
-/** Maximum length of the preview of an entry's details. */
-const PREVIEW_CHARACTERS = 120;
+/** The fields that always have a column. */
+const LISTED_FIELDS = FIELDS.slice(0, 4);
+/** Maximum length of a value in a column, and in the preview. */
+const CELL_CHARACTERS = 160;
+const PREVIEW_CHARACTERS = 48;
+/** Maximum number of values in one cell, if the column's path leads through an array. */
+const CELL_VALUES_MAX = 5;
 
-function timeButton({ id, timestamp }) {
-  return h("button", { type: "button", class: "link", title: utcTime(timestamp), "data-id": id }, timeTag(timestamp));
+/** Renders a value as a link to a filter. A long value loses its middle, because ids often differ only at the end. */
+function filterAnchor(href, text, lengthMax = CELL_CHARACTERS) {
+  const half = lengthMax / 2;
+  const shown = text.length > lengthMax ? `${text.slice(0, half - 1)}…${text.slice(-half)}` : text;
+  // The entry's dialog has the same links, so keyboard users need not step through hundreds of them.
+  return h("a", { href, tabindex: "-1", title: "Filter by this value" }, safeText(shown || '""', Infinity));
+}
+
+/** Returns the table's columns. `preview(entry)` returns the values for the last one. */
+function listColumns(query, preview) {
+  const time = ({ id, timestamp }) =>
+    h("button", { type: "button", class: "link", "data-id": id }, exactTimeTag(timestamp));
+  const paths = parseList(query.columns);
+  // These two have filters of their own, so they are not paths.
+  const optional = FIELDS.filter(([name]) => ["tenant", "writtenBy"].includes(name) && paths.includes(name));
+  const standard = [...LISTED_FIELDS, ...optional].map(([name, title]) => ({
+    title,
+    kind: name,
+    cell: ({ [name]: text }) =>
+      typeof text === "string" ? filterAnchor(fieldLink(query, name, text), text) : safeText(text),
+  }));
+  const chosen = paths
+    .filter((path) => !optional.some(([name]) => name === path))
+    .map((path) => ({
+      title: escapeText(path),
+      control: h(
+        "a",
+        { href: toggleColumnLink(query, path), "aria-label": `Remove the column ${escapeText(path)}` },
+        "×",
+      ),
+      cell(entry) {
+        const values = findValues(entry, path);
+        const lines = values
+          .slice(0, CELL_VALUES_MAX)
+          .map((one) => h("div", {}, filterAnchor(valueLink(query, one), one.text)));
+        return values.length === 0
+          ? safeText(undefined)
+          : [...lines, values.length > CELL_VALUES_MAX && h("div", {}, "…")];
+      },
+    }));
+  const pair = (one) =>
+    h("li", {}, safeText(one.path, 80), "=", filterAnchor(valueLink(query, one), one.text, PREVIEW_CHARACTERS));
+  return [
+    { title: "Time (UTC)", kind: "brief", cell: time },
+    ...standard,
+    ...chosen,
+    { title: "Details", kind: "preview", cell: (entry) => h("ul", {}, preview(entry).map(pair)) },
+  ];
 }
 
 export function mount(container, { query }, viewSignal) {
@@ -34,29 +95,20 @@ export function mount(container, { query }, viewSignal) {
   let search = new AbortController();
   viewSignal.addEventListener("abort", () => search.abort());
 
-  const table = new Table({
-    caption: "Entries",
-    key: (entry) => entry.id,
-    kind: "lines entries",
-    columns: [
-      { title: "Time", cell: timeButton },
-      { title: "Type", cell: (entry) => safeText(entry.type, 60) },
-      { title: "Action", cell: (entry) => safeText(entry.action, 60) },
-      { title: "User", cell: (entry) => safeText(entry.userId, 60) },
-      { title: "IP address", kind: "code", cell: (entry) => safeText(entry.ip, 60) },
-      {
-        title: "Details",
-        kind: "preview",
-        cell: ({ details }) => safeText(JSON.stringify(details), PREVIEW_CHARACTERS),
-      },
-    ],
-  });
+  let preview;
+  const columns = listColumns(query, (entry) => preview(entry));
+  const table = new Table({ caption: "Entries", key: (entry) => entry.id, kind: "entries", columns });
+  /** Returns the values of an entry that have a column. */
+  const listShown = (entry) => [
+    ...LISTED_FIELDS.map(([name]) => entry[name]),
+    ...parseList(query.columns).flatMap((path) => findValues(entry, path).map(({ text }) => text)),
+  ];
   table.element.addEventListener("click", (event) => {
     const row = event.target.closest("tbody tr");
     const id = row?.querySelector("[data-id]").dataset.id;
     const entry = entries.find((one) => one.id === id);
     // Selecting text is not a click.
-    if (entry && !String(getSelection())) showEntry(entry, log);
+    if (entry && !event.target.closest("a") && !String(getSelection())) showEntry(entry, query);
   });
 
   const exporting = exportButton(log, () => ({ ...toFilter(query), order }));
@@ -64,7 +116,7 @@ export function mount(container, { query }, viewSignal) {
   follow.setAttribute("aria-pressed", "false");
   follow.disabled = order === "asc";
   const status = h("p", { class: "muted", role: "status" });
-  const results = h("div", {});
+  const results = h("div", { class: "scrolling" });
   const more = button("Load more", () => load(true));
   const form = filterForm(query, viewSignal);
   const histogram = h("div", {});
@@ -111,6 +163,7 @@ export function mount(container, { query }, viewSignal) {
         : "No matching entries. Try a longer time range or fewer filters.";
       return fill(results, emptyBox(text));
     }
+    preview = createPreview(entries, listShown);
     table.update(entries);
     fill(results, table.element);
     const noun = entries.length === 1 ? "entry" : "entries";

@@ -6,11 +6,14 @@ import { NONE, utcSecond, formatCount, dateLabel, safeText, usageBar, timeTag, e
 import { describeOptions, describeRate, listTerms, parseLimit } from "../limits.js";
 import { link } from "../router.js";
 import { staticTable } from "../table.js";
+import { denialsTable, describeCredits, describeDenial } from "./customer-history.js";
 import { confirmGrant, confirmRefund, confirmReset, confirmRevoke } from "./limiter-change.js";
 import { removeTerm, setTerm } from "./policy-change.js";
 
 const CHART_DAYS = 31;
 const DAY_MS = 86_400_000;
+/** How long a denial affects the banner. The table of denials lists it for longer. */
+const DENIAL_WARNING_MS = 3_600_000;
 
 /** Returns the most that a limit allows at once. The node reports it only for the limits of policies. */
 const capacity = (count) => count.limit ?? parseLimit(count).burst ?? parseLimit(count).requests;
@@ -31,20 +34,20 @@ export function isDenied({ rule, limiter }) {
  * charts.
  */
 export function customerCard(found, status, done, signal) {
-  const { rule, policy, limiter, periods, credits } = found;
+  const { rule, policy, limiter, periods, credits, denials } = found;
   const { binding, type, identifier } = rule;
   const terms = policy ? listTerms(rule) : [];
   const unmetered = limiter.limits.filter((count) => !parseLimit(count).metered);
   const isCounted = (counts) => counts.some(({ count }) => count > 0);
   // A bill can outlast its limit, and then has no count.
-  const isBilled = periods.some((period) => period.status === "open" && period.total > 0);
+  const billed = periods.filter(({ status, total }) => status === "open" && total > 0).map(({ limit }) => limit);
   const grantable = rule.limits?.filter(({ metered, period }) => metered && period) ?? [];
   const names = [...new Set(periods.map(({ limit }) => limit))];
   const periodsOf = (name) => periods.filter(({ limit }) => limit === name);
   const title = safeText(type ?? limiter.name ?? limiter.id, 512);
   const pill = h("span", { class: "pill" }, policy ? safeText(rule.plan ?? "Policy") : "No policy");
   const heading = policy ? h("a", { href: link(["policies", binding, type]) }, title) : title;
-  const refund = () => confirmRefund(limiter, identifier, status, done);
+  const refund = () => confirmRefund(limiter, identifier, billed, status, done);
   const reset = () => confirmReset({ ...limiter, limits: unmetered }, identifier, status, done);
   return h(
     "section",
@@ -53,11 +56,13 @@ export function customerCard(found, status, done, signal) {
     actions(
       policy && button("Set a term…", () => setTerm(found, status, done)),
       grantable.length > 0 && button("Grant credits…", () => confirmGrant(rule, grantable, status, done)),
-      (isCounted(limiter.limits) || isBilled) && button("Refund…", refund),
+      (isCounted(limiter.limits) || billed.length > 0) && button("Refund…", refund),
       isCounted(unmetered) && button("Reset…", reset, "danger"),
     ),
     decisionBanner(found),
     limiter.limits.length > 0 && countsTable(limiter.limits),
+    periods.filter(({ status, credits }) => status === "open" && credits).map(creditsLine),
+    denials.length > 0 && denialsTable(denials),
     terms.length > 0 && termsTable(terms, (term) => removeTerm(rule, term, status, done)),
     names.map((name) => daysChart(name, periodsOf(name), signal)),
     credits.length > 0 && creditsTable(credits, (grant) => confirmRevoke(rule, grant, status, done)),
@@ -67,35 +72,32 @@ export function customerCard(found, status, done, signal) {
 
 /** Renders how the next check would be decided, and why. */
 function decisionBanner(found) {
-  const { rule, limiter, denials, softDenials } = found;
+  const { rule, limiter, denials } = found;
   const end = rule.block?.expiresTime ? [" The block ends ", timeTag(rule.block.expiresTime), "."] : [];
   if (rule.block) return banner("bad", "Denied.", "This customer is blocked.", end);
-  const explain = (counts) => counts.flatMap((count) => explainDenial(count, found));
+  const explain = (counts) => counts.flatMap((count) => explainDenial(count, found.credits));
   if (isDenied(found)) return banner("bad", "Denied.", explain(limiter.limits.filter(isDenying)));
   const full = limiter.limits.filter((count) => remainder(count) === 0);
   const own = full.filter((count) => !parseLimit(count).soft);
   if (own.length > 0) return banner("warn", "Denied if a check specifies this limit.", explain(own));
-  // The next cost is unknown, and so are the denials of other nodes. An identifier is therefore never green.
-  const condition = "A check or reservation is denied if it costs more than what remains of a limit that is not soft";
-  const left = limiter.limits.map((count) => `${formatCount(remainder(count))} of ${quoteLimit(count)}`).join(", ");
-  const title = `Recent denials on this node: ${formatCount(denials)}.`;
-  if (denials > 0) return banner("warn", title, `${condition}.`, left && ` Remaining: ${left}.`);
-  const spared =
-    softDenials > 0 && `Recent requests on this node that it would have denied: ${formatCount(softDenials)}.`;
-  if (full.length > 0 || spared) return banner("warn", "Allowed because a limit is soft.", explain(full), spared);
-  return banner("neutral", "Within all limits.", `${condition}.`);
+  const recent = denials.filter(({ lastTime }) => limiter.now - lastTime < DENIAL_WARNING_MS);
+  const denial = recent.find(({ wouldDeny }) => !wouldDeny);
+  if (denial)
+    return banner("warn", "Recently denied.", "Last request, ", timeTag(denial.lastTime), ": ", describeDenial(denial));
+  if (full.length > 0 || recent.length > 0) return banner("warn", "Allowed because a limit is soft.", explain(full));
+  // The next cost is unknown, so an identifier is never green.
+  const condition = "A check or reservation is denied if it costs more than what remains of a limit that is not soft.";
+  return banner("neutral", "Within all limits.", condition);
 }
 
 /** Explains why nothing remains of a limit. */
-function explainDenial(count, { credits, periods }) {
+function explainDenial(count, credits) {
   const name = quoteLimit(count);
   if (count.algorithm === "concurrency") return `Open reservations hold all of the limit ${name}. `;
   const reset = count.resetTime ? ["It resets ", timeTag(count.resetTime), ". "] : [];
   if (count.balance === undefined) return [`The limit ${name} is used up. `, ...reset];
-  // A reservation is counted immediately, but billed only when it is committed.
-  const billed = periods.find(({ limit, endTime }) => limit === count.name && endTime === count.resetTime)?.total ?? 0;
-  const isAllowanceHeld = billed < Math.min(count.count, count.limit);
-  const isHeld = isAllowanceHeld || credits.some(({ limit }) => limit === count.name);
+  const isAllowanceHeld = count.count - count.held < count.limit;
+  const isHeld = count.held > 0 && (isAllowanceHeld || credits.some(({ limit }) => limit === count.name));
   if (isHeld) return [`Open reservations hold the rest of the allowance ${name} and of any credits. `, ...reset];
   return [`The allowance ${name} is used up, and no credits remain. `, ...reset];
 }
@@ -110,10 +112,17 @@ function countsTable(counts) {
   return staticTable("Limits", counts, [
     { title: "Limit", cell: describe },
     { title: "Used", kind: "wide", cell: usage },
+    numberColumn("Held"),
     numberColumn("Credits", "balance"),
     { title: "Remaining", kind: "number", cell: (count) => formatCount(remainder(count)) },
     { title: "Resets", kind: "brief", cell: ({ resetTime }) => (resetTime === null ? NONE : timeTag(resetTime)) },
   ]);
+}
+
+/** Renders where the credits of an open period have gone. */
+function creditsLine({ limit, credits }) {
+  const title = h("strong", {}, `Credits for “${escapeText(limit)}” in this period: `);
+  return h("p", {}, title, `${describeCredits(credits)}. ${formatCount(credits.closing)} are left.`);
 }
 
 function termsTable(terms, remove) {

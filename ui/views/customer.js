@@ -1,14 +1,14 @@
 /** The result of a search for a customer: the limits and usage of one identifier, in all of its limiters. */
 
 import { encodePath, getJson, listBindings, readPages, withQuery } from "../api.js";
-import { field, fill, h, searchForm, textInput } from "../dom.js";
+import { banner, field, fill, h, searchForm, textInput } from "../dom.js";
 import { safeLines, safeText } from "../format.js";
 import { describeLimits, listTerms } from "../limits.js";
 import { emptyBox, loadingBox, startLoading } from "../problem.js";
 import { link } from "../router.js";
 import { staticTable } from "../table.js";
 import { customerCard, isDenied } from "./customer-card.js";
-import { termsHistory } from "./policy-history.js";
+import { timeline } from "./customer-history.js";
 
 /** Number of limiters that are looked up concurrently. There can be a thousand policies. */
 const CONCURRENCY = 4;
@@ -24,7 +24,7 @@ export function customerLink({ identifier, type, binding, name, id }) {
 export function mount(container, { query }, viewSignal) {
   const { identifier, type } = query;
   if (!identifier) return fill(container, emptyBox("Search for the identifier that the customer's checks contain."));
-  const status = h("div", { role: "status" });
+  const status = h("div", { role: "status", class: "result", tabindex: "-1" });
   const results = h("div", { class: "stack" }, loadingBox());
   const entries = (filter, text) =>
     h("a", { href: link(["audit"], { [filter]: JSON.stringify(identifier), range: "all" }) }, text);
@@ -39,19 +39,23 @@ export function mount(container, { query }, viewSignal) {
   fill(container, audit, status, results);
 
   function onChanged() {
-    status.scrollIntoView({ block: "nearest" });
+    // The button that had the focus is about to be replaced. A dialog that asks for confirmation keeps it.
+    status.focus();
     load();
   }
 
   // The policy of the requested type is shown even if it is unused, so that terms can be set.
-  const isShown = ({ rule, policy, limiter, periods, credits, denials, softDenials }) =>
+  const isShown = ({ rule, policy, limiter, periods, credits, denials }) =>
     (policy && (rule.type === type || listTerms(rule).length > 0)) ||
     limiter.limits.some(({ count, remaining }) => count > 0 || remaining === 0) ||
-    periods.length + credits.length + denials + softDenials > 0;
+    periods.length + credits.length + denials.length > 0;
 
   const load = startLoading(results, viewSignal, async (signal) => {
-    const bindings = await listBindings("RateLimiter", signal);
-    const searches = await Promise.all(bindings.map((binding) => searchBinding(binding, query, signal)));
+    const [bindings, { denials, unreachableNodes }] = await Promise.all([
+      listBindings("RateLimiter", signal),
+      getJson(withQuery("admin/denials", { identifier }), { signal }),
+    ]);
+    const searches = await Promise.all(bindings.map((binding) => searchBinding(binding, query, denials, signal)));
     const found = searches.flatMap(({ found }) => found);
     const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
     const unused = found.filter((one) => !isShown(one) && one.policy);
@@ -59,12 +63,14 @@ export function mount(container, { query }, viewSignal) {
     results.replaceChildren();
     fill(
       results,
+      unreachableNodes.length > 0 &&
+        banner("warn", "Denials may be missing.", `These nodes did not respond: ${unreachableNodes.join(", ")}.`),
       shown.map((one) => customerCard(one, status, onChanged, signal)),
       shown.length === 0 && emptyBox("No usage was found. The identifier must match exactly, including its case."),
       searches.some((one) => one.isTruncated) && emptyBox('To list older periods, run "tallykeep usage".'),
       searches.some((one) => one.isSampled) && typeForm(query),
+      timeline(identifier, signal),
       unused.length > 0 && unusedTable(unused.map(({ rule }) => rule)),
-      termsHistory(identifier, signal),
     );
   });
 }
@@ -73,16 +79,15 @@ export function mount(container, { query }, viewSignal) {
  * Looks up an identifier in one binding. `found` contains the data of a card for each limiter that may count it.
  * `isTruncated` is true if older periods were not fetched, and `isSampled` if a type without a policy may be missing.
  */
-async function searchBinding(binding, query, signal) {
+async function searchBinding(binding, query, allDenials, signal) {
   const { identifier } = query;
   const get = (path, parameters = {}) => getJson(withQuery(path, parameters), { signal });
-  const [{ policies }, top, sample, usage] = await Promise.all([
+  const [{ policies }, sample, usage] = await Promise.all([
     get("admin/policies"),
-    get("admin/limiters/top", { binding, limit: 100 }),
     get("admin/objects", { binding, limit: SAMPLE_LIMITERS }),
     readPages("periods", undefined, (cursor) => get("usage", { binding, identifier, cursor }), Infinity),
   ]);
-  const denied = top.limiters.filter((one) => one.identifier === identifier);
+  const denied = allDenials.filter((one) => one.binding === binding);
   const known = [query, ...policies.filter((one) => one.binding === binding), ...usage.periods].map(({ type }) => type);
   const sampled = [...new Set(sample.objects.map(({ name }) => name?.match(/^([^:]+):/)?.[1]))];
   const types = new Set([...known, ...sampled.slice(0, sample.cursor ? SAMPLE_TYPES_MAX : 0)].filter(Boolean));
@@ -104,11 +109,9 @@ async function searchBinding(binding, query, signal) {
       policy && get("terms", customer),
       type ? get("grants", customer).then(({ grants }) => grants) : [],
     ]);
-    const countDenials = (isSoft) =>
-      denied.find(({ id, wouldDeny = false }) => id === limiter.id && wouldDeny === isSoft)?.deniedMin ?? 0;
-    const [denials, softDenials] = [false, true].map(countDenials);
+    const denials = denied.filter(({ id }) => id === limiter.id);
     const periods = usage.periods.filter((one) => one.type === type);
-    return { rule: { ...customer, ...terms }, policy, limiter, credits, denials, softDenials, periods };
+    return { rule: { ...customer, ...terms }, policy, limiter, credits, denials, periods };
   }
   // A limiter can be found both by its name and by its id.
   const found = new Map();

@@ -4,37 +4,36 @@ import { encodePath, postJson, request, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
 import { field, numberInput, readTime, select, textInput, timeInput } from "../dom.js";
 import { escapeText, formatCount } from "../format.js";
-
-/** The parts of a refund that the customer cannot spend again, by their field in the response. */
-const REFUND_LOSSES = Object.entries({
-  expired: "returned to expired grants, and cannot be used",
-  revoked: "returned to revoked grants, and cannot be used",
-  unrefunded: "could not be refunded, because too many grants are involved",
-});
+import { describeGrant, describeReturned, describeRevocation } from "./customer-history.js";
 
 const amountInput = (value) => numberInput("amount", value, { required: true });
 const limiterPath = (binding, id, route) => `do/${encodePath(binding, "id", id, route)}`;
+const listNames = (limits) => limits.map(({ name }) => name).filter(Boolean);
+const toOptions = (names) => [...new Set(names)].map((name) => [name, escapeText(name)]);
 
-/** Renders a choice among the names of `limits`, after the options `first`. */
-function limitSelect(limits, ...first) {
-  const names = [...new Set(limits.map(({ name }) => name).filter(Boolean))];
-  return select({ name: "limit" }, [...first, ...names.map((name) => [name, escapeText(name)])]);
+/** Renders a choice of one limit. If there are several, none is preselected, because their units differ. */
+function limitSelect(names) {
+  const options = toOptions(names);
+  return select({ name: "limit", required: true }, options.length > 1 ? [["", "Choose…"], ...options] : options);
 }
 
-function describeRefund({ refunded, metered = {} }) {
-  const losses = Object.entries(metered).flatMap(([name, amounts]) =>
-    REFUND_LOSSES.filter(([key]) => amounts[key] > 0).map(
-      ([key, text]) => `${formatCount(amounts[key])} of “${escapeText(name)}” ${text}.`,
-    ),
-  );
-  if (refunded === 0 && losses.length === 0) return "Nothing was left to refund.";
-  return [`${formatCount(refunded)} refunded.`, ...losses].join(" ");
+function describeRefund({ refunded, metered = {}, unmatched = [] }, name) {
+  const lines = Object.entries(metered).map(([name, returned]) => describeReturned(name, returned));
+  if (lines.length > 0) return lines.join(" ");
+  if (unmatched.length > 0)
+    return "Nothing was refunded: the limit has no count, or your token lacks the scope billing.";
+  return `${name ? `“${escapeText(name)}”: ` : ""}${formatCount(refunded)} refunded. No bill was changed.`;
 }
 
-/** Asks the user for an amount, and refunds it. Without `type`, the node cannot find metered counts. */
-export function confirmRefund({ binding, id, type, limits }, identifier, status, done) {
-  const amount = amountInput(1);
-  const limit = limitSelect(limits, ["", "all limits"]);
+/**
+ * Asks the user for a limit and an amount, and refunds it. `billed` lists the names of the limits with a bill. Without
+ * `type`, the node cannot find metered counts.
+ */
+export function confirmRefund({ binding, id, type, limits }, identifier, billed, status, done) {
+  const amount = amountInput();
+  const names = [...listNames(limits), ...billed];
+  // An amount can address only a limit that has a name.
+  const limit = names.length > 0 ? limitSelect(names) : undefined;
   // The idempotency key makes a retry after a lost response safe. `randomUUID` is unavailable without HTTPS.
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
   confirmChange("Refund usage?", "Refund", status, done, {
@@ -44,19 +43,20 @@ export function confirmRefund({ binding, id, type, limits }, identifier, status,
       " is reduced.",
       type && " If your token has the scope billing, the bill is reduced too.",
     ],
-    fields: [field("Limit", limit), field("Amount", amount)],
+    fields: [limit && field("Limit", limit), field("Amount", amount)],
     async apply() {
       const path = limiterPath(binding, id, "refund");
       const number = amount.valueAsNumber;
-      const body = { type, identifier, amount: limit.value ? { [limit.value]: number } : number };
-      return describeRefund(await postJson(path, body, { key: `${key}-${limit.selectedIndex}-${number}` }));
+      const body = { type: type ?? undefined, identifier, amount: limit ? { [limit.value]: number } : number };
+      const response = await postJson(path, body, { key: `${key}-${limit?.selectedIndex}-${number}` });
+      return describeRefund(response, limit?.value);
     },
   });
 }
 
 /** Asks the user for confirmation, and resets all unmetered counts or those of one limit. */
 export function confirmReset({ binding, id, type, limits }, identifier, status, done) {
-  const limit = limitSelect(limits, ["", "all unmetered limits"]);
+  const limit = select({ name: "limit" }, [["", "all unmetered limits"], ...toOptions(listNames(limits))]);
   confirmChange("Reset this limiter?", "Reset", status, done, {
     isDanger: true,
     intro: ["The count of ", subject(identifier), " is cleared irreversibly. Metered limits do not change."],
@@ -70,7 +70,7 @@ export function confirmReset({ binding, id, type, limits }, identifier, status, 
 
 /** Asks the user for a grant to one of `limits`, and creates it. Its id makes a retry safe. */
 export function confirmGrant({ binding, type, identifier }, limits, status, done) {
-  const [limit, amount] = [limitSelect(limits), amountInput()];
+  const [limit, amount] = [limitSelect(listNames(limits)), amountInput()];
   const id = textInput("grant", "", { required: true, placeholder: "such as the id of the payment" });
   const expires = timeInput("expires", undefined, Date.now());
   confirmChange("Grant credits?", "Grant", status, done, {
@@ -80,10 +80,16 @@ export function confirmGrant({ binding, type, identifier }, limits, status, done
     ],
     fields: [field("Limit", limit), field("Amount", amount), field("Id", id), field("Expires (optional)", expires)],
     async apply() {
-      const grant = { limit: limit.value, id: id.value, amount: amount.valueAsNumber, expiresTime: readTime(expires) };
+      const grant = {
+        limit: limit.value,
+        id: id.value.trim(),
+        amount: amount.valueAsNumber,
+        expiresTime: readTime(expires),
+      };
       const body = { type, identifier, ...grant };
-      const { headers } = await request(withQuery("grants", { binding }), { method: "POST", body });
-      return headers.has("Idempotency-Replayed") ? "This grant already exists." : "The credits were granted.";
+      const response = await request(withQuery("grants", { binding }), { method: "POST", body });
+      if (response.headers.has("Idempotency-Replayed")) return "This grant already exists. No credits were added.";
+      return describeGrant(await response.json());
     },
   });
 }
@@ -93,8 +99,7 @@ export function confirmRevoke({ binding, type, identifier }, { id }, status, don
     isDanger: true,
     intro: [subject(identifier), " loses the balance of the grant ", subject(id), ". This requires the scope billing."],
     async apply() {
-      const { removed } = await postJson(withQuery("grants/revoke", { binding }), { type, identifier, id });
-      return `The grant was revoked. Credits removed: ${formatCount(removed)}.`;
+      return describeRevocation(await postJson(withQuery("grants/revoke", { binding }), { type, identifier, id }));
     },
   });
 }

@@ -1,10 +1,10 @@
-/** The change history of policies and plans, from the admin audit log, and of terms, from the usage log. */
+/** The change history of policies and plans, from the admin audit log. */
 
 import { listBindings, postJson } from "../api.js";
 import { safeLines, safeText, timeTag } from "../format.js";
-import { describeLimits, describePlan, describeTerms, rewordLimits } from "../limits.js";
+import { describeLimits, describePlan, rewordLimits } from "../limits.js";
 import { pagedList } from "../list.js";
-import { ADMIN_LOG, USAGE_LOG, logPath } from "./audit-filter.js";
+import { ADMIN_LOG, logPath } from "./audit-filter.js";
 
 /** Renders the changes to a policy and its plans, including those made by imports of Envoy domains. */
 export function policyHistory({ binding, type }, signal) {
@@ -20,16 +20,10 @@ export function policyHistory({ binding, type }, signal) {
     }));
   };
   const details = { "what.changed.binding": binding, "what.changed.type": type };
-  return historyTable(signal, {
-    log: ADMIN_LOG,
-    searches: [
-      { filter: { action: ["policies.put", "policies.delete"], details }, rows: toPolicyRows },
-      { filter: { action: "policies.post" }, rows: imported },
-    ],
-    author: ({ details, ip }) => (details.tokenName ? `${details.tokenName} (${ip})` : ip),
-    caption: "History",
-    none: "The admin audit log contains no changes to this policy.",
-  });
+  return historyTable(signal, [
+    { filter: { action: ["policies.put", "policies.delete"], details }, rows: toPolicyRows },
+    { filter: { action: "policies.post" }, rows: imported },
+  ]);
 }
 
 function toPolicyRows(entry) {
@@ -40,28 +34,11 @@ function toPolicyRows(entry) {
   return [{ entry, before: text(what.before), after: text(entry.action === "policies.put" && what) }];
 }
 
-/** Renders the changes to an identifier's terms, across all policies. A row omits the terms that did not change. */
-export function termsHistory(identifier, signal) {
-  const rows = (entry) => {
-    const [before, after] = [entry.details.before, entry.details.after].map(describeTerms);
-    const without = (lines, others) => lines.filter((line) => !others.includes(line));
-    return [{ entry, before: without(before, after), after: without(after, before) }];
-  };
-  return historyTable(signal, {
-    log: USAGE_LOG,
-    searches: [{ filter: { action: "terms", userId: identifier }, rows }],
-    author: ({ details }) => details.author,
-    caption: "History of terms",
-    none: "The usage log contains no changes to this customer's terms.",
-    columns: [{ title: "Type", kind: "brief", cell: ({ entry }) => safeText(entry.type) }],
-  });
-}
-
-function historyTable(signal, { log, searches, author, columns = [], ...options }) {
+function historyTable(signal, searches) {
   /** Fetches one page of each search. A finished search has the cursor `null`. */
   async function read(cursors = []) {
-    if (log === ADMIN_LOG && (await listBindings("AuditLogger", signal)).length === 0) return { rows: [] };
-    const path = await logPath(log, "query");
+    if ((await listBindings("AuditLogger", signal)).length === 0) return { rows: [] };
+    const path = await logPath(ADMIN_LOG, "query");
     const pages = await Promise.all(
       searches.map(({ filter }, index) =>
         cursors[index] === null ? { entries: [] } : postJson(path, { ...filter, cursor: cursors[index] }, { signal }),
@@ -75,8 +52,10 @@ function historyTable(signal, { log, searches, author, columns = [], ...options 
     };
   }
   const cell = (lines) => safeLines(lines.length > 0 ? lines : ["None"]);
+  const author = ({ details, ip }) => (details.tokenName ? `${details.tokenName} (${ip})` : ip);
   return pagedList({
-    ...options,
+    caption: "History",
+    none: "The admin audit log contains no changes to this policy.",
     signal,
     read,
     order: (one, other) => (one.entry.id < other.entry.id ? 1 : -1),
@@ -84,7 +63,6 @@ function historyTable(signal, { log, searches, author, columns = [], ...options 
     columns: [
       { title: "Time", kind: "brief", cell: ({ entry }) => timeTag(entry.timestamp) },
       { title: "Changed by", kind: "brief", cell: ({ entry }) => safeText(author(entry)) },
-      ...columns,
       { title: "Before", cell: ({ before }) => cell(before) },
       { title: "After", cell: ({ after }) => cell(after) },
     ],

@@ -56,17 +56,17 @@ test("the audit view filters by type, user, IP address and time, and keeps the f
   await field("IP address").fill("203.0.113.7");
   await search();
   await waitForRows(page, 1);
-  assert.match(await rows(page).textContent(), /wix_request.*api_call.*user-3.*203\.0\.113\.7.*"sent":7/s);
+  assert.match(await rows(page).textContent(), /wix_request.*api_call.*user-3.*203\.0\.113\.7.*sent=7/s);
   await field("IP address").fill("203.0.113.99");
   await search();
   await page.locator(".empty", { hasText: "No matching entries" }).waitFor();
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-01T00:00:30&to=2020-01-02T00:00:30`);
   await waitFor(
     "the form reflects the URL",
-    async () => (await field("From").count()) === 1 && (await field("From").inputValue()) !== "",
+    async () => (await field("From (UTC)").count()) === 1 && (await field("From (UTC)").inputValue()) !== "",
   );
   await page.locator(".empty").waitFor();
-  assert.equal(await field("From").inputValue(), "2020-01-01T00:00:30");
+  assert.equal(await field("From (UTC)").inputValue(), "2020-01-01T00:00:30");
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-02T00:00:30&to=2020-01-01T00:00:30`);
   await page.locator(".problem", { hasText: /is after endTime \d+999/ }).waitFor();
   assert.deepEqual(page.violations, []);
@@ -87,7 +87,7 @@ test("the audit view and its export apply the same filters and sort order", asyn
     ["User", 'bob, "Doe, Ann"', "placed,paid"],
     ["Contains text", "card", "paid"],
     ["Details", "order.id=17", "placed,paid"],
-    ["Details", 'order.id="17", 18', "paid,cancelled"],
+    ["Details", 'order.id="17", 18', "placed,paid,cancelled"],
     ["Details", "order.id=17, note=by card", "paid"],
   ]) {
     const input = page.getByRole("textbox", { name });
@@ -117,7 +117,7 @@ test("the audit view can find and verify entries of the admin audit log and the 
   ]) {
     await page.getByRole("combobox", { name: "Log" }).selectOption({ label });
     await page.getByRole("button", { name: "Search" }).click();
-    await rows(page).filter({ hasText }).first().click();
+    await rows(page).filter({ hasText }).first().getByRole("button").click();
     await page.getByRole("button", { name: "Verify" }).click();
     await page.getByRole("heading", { name: "Verified" }).waitFor();
     await page.getByRole("button", { name: "Close" }).click();
@@ -185,7 +185,7 @@ test("the browser verifies an entry's proof, and rejects an altered entry", asyn
     await route.fulfill({ response, body: (await response.text()).replace('"amount":100', '"amount":900') });
   });
   await page.getByRole("button", { name: "Search" }).click();
-  await page.getByText('"amount":900').waitFor();
+  await page.getByText("amount=900").waitFor();
   await (await verify()).getByText("a different text").waitFor();
   await page.context().close();
 });
@@ -228,7 +228,7 @@ test("the browser verifies a redacted entry, and rejects a forged one", async ()
     });
   }
   await page.getByRole("button", { name: "Search" }).click();
-  await page.getByText('"amount":900').waitFor();
+  await page.getByText("amount=900").waitFor();
   await verify();
   await dialog.getByText("a different text").waitFor();
   await page.context().close();

@@ -5,7 +5,13 @@ import { before, test } from "node:test";
 
 import { startCluster } from "../../../clients/js/test/support/cluster.js";
 import { waitFor } from "../../../clients/js/test/support/wait.js";
-import { findAccessibilityIssues, openPage, measureOverflow, saveScreenshot, startBrowser } from "./support/browser.js";
+import {
+  checkLayoutsAndClose,
+  findAccessibilityIssues,
+  openPage,
+  saveScreenshot,
+  startBrowser,
+} from "./support/browser.js";
 import { changeTerms, createFileContext, putPolicy, send } from "./support/nodes.js";
 
 const CALLS = { name: "calls", requests: 100, windowMs: 86_400_000, metered: true, alertPercents: [80] };
@@ -59,23 +65,6 @@ function waitForAdminEntries(text, count) {
     const { body } = await send(endpoint, "/do/AUDIT_LOGGER/name/tallykeep.system/query", {});
     return body.entries.filter((entry) => JSON.stringify(entry).includes(text)).length === count;
   });
-}
-
-/** Checks accessibility and overflow in the light, dark and phone layouts, and then closes the page. */
-async function checkLayoutsAndClose(page, name) {
-  await waitFor("the view has loaded", async () => (await page.locator(".loading").count()) === 0);
-  for (const [layout, colorScheme, width] of [
-    ["light", "light", 1280],
-    ["dark", "dark", 1280],
-    ["phone", "light", 360],
-  ]) {
-    await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
-    await page.setViewportSize({ width, height: 800 });
-    assert.deepEqual([await findAccessibilityIssues(page), await measureOverflow(page)], [[], 0], layout);
-    await saveScreenshot(page, `${name}-${layout}`);
-  }
-  assert.deepEqual(page.violations, []);
-  await page.context().close();
 }
 
 test("searching for a customer shows their limits, denial reason and past billing periods", async () => {
@@ -181,7 +170,7 @@ test("editing a policy preserves the billing settings of its limits", async () =
   ];
   await waitForRows(page.getByRole("table", { name: "History" }), history, 1);
   await page.getByRole("link", { name: "globex" }).click();
-  await waitForRows(page.getByRole("table", { name: "History of terms" }), [["api", "None", "Plan: pro"]], 2);
+  await waitForRows(page.getByRole("table", { name: "Timeline" }), [["api", "Terms", "Plan: pro", "–"]], 1);
   await page.goBack();
   await waitForRows(page.getByRole("table", { name: "Plans" }), [
     ["free", free, 0],
@@ -200,7 +189,7 @@ test("the customer view shows a warning if the customer's reservations were rece
   assert.equal(await page.locator(".health").getAttribute("data-state"), "warn");
   assert.match(
     await page.locator(".health").textContent(),
-    /^Recent denials on this node: 1\..*40 of “tokens: 100 per day”/,
+    /^Recently denied\..*Rate limit reached: it cost 60, and 40 remained\./,
   );
   await page.context().close();
 });
@@ -251,7 +240,7 @@ test("the customer view shows the updated credit balance after a grant, a revoca
   await waitForRows(table("Credits, in"), [["pi_1", "tokens", 50, 50]]);
   await use("llm", "wayne", { images: 2, tokens: 30 });
   await grant("pi_1", "50");
-  await page.getByText("This grant already exists.").waitFor();
+  await page.getByText("This grant already exists. No credits were added.").waitFor();
   await waitForRows(
     table("Limits"),
     [
@@ -259,11 +248,14 @@ test("the customer view shows the updated credit balance after a grant, a revoca
       [30, 30],
       ["–", 8],
     ],
-    2,
+    3,
   );
   await press(page, "Revoke…");
   await press(dialog, "Revoke");
-  await page.getByText("Credits removed: 30.").waitFor();
+  await page
+    .getByRole("status")
+    .getByText("30 credits were removed from the grant “pi_1” for “tokens”. 20 had been used.")
+    .waitFor();
   await table("Credits, in").waitFor({ state: "detached" });
   await send(endpoint, "/charge", { type: "llm", identifier: "wayne", cost: { tokens: 5 } });
   await grant("pi_2", "7", "2100-01-01T00:00");
@@ -273,7 +265,9 @@ test("the customer view shows the updated credit balance after a grant, a revoca
   await dialog.getByLabel("Amount").fill("8");
   await press(dialog, "Refund");
   // The refund cancels the overage of 5. The other 3 were paid by `pi_1`, which has been revoked.
-  await page.getByText("8 refunded. 3 of “tokens” returned to revoked grants, and cannot be used.").waitFor();
+  const result =
+    "“tokens”: 8 refunded (5 of overage cancelled, 3 returned to credits). 3 of these credits were revoked";
+  await page.getByRole("status").getByText(result).waitFor();
   await waitForRows(table("Credits, in"), [["pi_2", "tokens", 7, 7]]);
 
   // Mark the billing periods as `incomplete` in the response. A real node does so only after a restore from backup.
@@ -291,7 +285,7 @@ test("the customer view shows the updated credit balance after a grant, a revoca
       [7, 7],
       ["–", 9],
     ],
-    2,
+    3,
   );
   await page.getByText("Billing periods for tokens (incomplete after a restore)").click();
   await waitForRows(table("Usage by period"), [["open, incomplete", "–", 35, 8, 27, 10, 17, 0, 0, 10]], 2);
@@ -378,8 +372,8 @@ test("each customer setting, such as a plan or an override, can be set and remov
   }
   await table("Terms").waitFor({ state: "detached" });
   // Each row of the history shows only the customer setting that changed.
-  const latest = table("History of terms").locator("tbody tr").nth(1).locator("td");
-  assert.deepEqual((await latest.allTextContents()).slice(2), ["shop", "Block: until removed", "None"]);
+  const latest = table("Timeline").locator("tbody tr").nth(1).locator("td");
+  assert.deepEqual((await latest.allTextContents()).slice(1, 4), ["shop", "Terms", "No longer: Block: until removed"]);
   assert.deepEqual(page.violations, []);
   await page.context().close();
 });
@@ -393,7 +387,9 @@ test("a customer who exceeds a soft limit is not shown as denied", async () => {
   assert.deepEqual((await row.locator("td").allTextContents()).slice(2), ["Allowed, but a soft limit would deny", "2"]);
   await row.getByRole("link").click();
   const banner = page.locator(".card .health[data-state=warn]");
-  assert.match(await banner.textContent(), /^Allowed because a limit is soft.*“1 per hour”.*would have denied: 2\.$/);
+  assert.match(await banner.textContent(), /^Allowed because a limit is soft.*“1 per hour”/);
+  const reason = "Allowed, because the limit is soft. Rate limit reached: it cost 1, and 0 remained.";
+  await waitForRows(page.getByRole("table", { name: "Recent denials" }), [[reason, 2]], 1);
   await waitForRows(page.getByRole("table", { name: "Limits" }), [["1 per hoursoft", "1 of 1 100%"]]);
 
   await put("payg", { limits: [{ name: "tokens", requests: 10, period: "year", metered: true, soft: true }] });

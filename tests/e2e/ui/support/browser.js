@@ -3,6 +3,7 @@
  * policy, and requests to other hosts.
  */
 
+import assert from "node:assert/strict";
 import { existsSync, mkdirSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { createRequire } from "node:module";
@@ -10,6 +11,8 @@ import { extname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 
 import { chromium } from "playwright-core";
+
+import { waitFor } from "../../../../clients/js/test/support/wait.js";
 
 const root = fileURLToPath(new URL("../../../../", import.meta.url));
 const assets = join(root, "ui");
@@ -104,4 +107,21 @@ export async function findAccessibilityIssues(page) {
 /** Returns the page's horizontal overflow in pixels. */
 export function measureOverflow(page) {
   return page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth);
+}
+
+/** Checks accessibility and overflow in the light, dark and phone layouts, and then closes the page. */
+export async function checkLayoutsAndClose(page, name) {
+  await waitFor("the view has loaded", async () => (await page.locator(".loading").count()) === 0);
+  for (const [layout, colorScheme, width] of [
+    ["light", "light", 1280],
+    ["dark", "dark", 1280],
+    ["phone", "light", 360],
+  ]) {
+    await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
+    await page.setViewportSize({ width, height: 800 });
+    assert.deepEqual([await findAccessibilityIssues(page), await measureOverflow(page)], [[], 0], layout);
+    await saveScreenshot(page, `${name}-${layout}`);
+  }
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
 }
