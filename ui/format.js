@@ -79,14 +79,11 @@ export function timeOfDayMs(ms) {
   return `${timeOfDay(ms)}.${String(ms % 1000).padStart(3, "0")}`;
 }
 
-/**
- * Formats the start of an interval with the precision that its length requires: `27 Nov, 05:00`. Times of day are in
- * the user's time zone. Intervals of a day or longer are dated in UTC, where they start at midnight.
- */
+/** Formats the start of an interval in UTC, with the precision that its length requires: `27 Nov, 05:00`. */
 export function dateLabel(ms, lengthMs) {
-  if (lengthMs < 900_000) return timeOfDay(ms, lengthMs < 60_000);
-  const more = lengthMs < 86_400_000 ? { hour: "2-digit", minute: "2-digit" } : { year: "numeric", timeZone: "UTC" };
-  return new Date(ms).toLocaleString("en-GB", { day: "numeric", month: "short", ...more });
+  if (lengthMs < 900_000) return new Date(ms).toISOString().slice(11, lengthMs < 60_000 ? 19 : 16);
+  const more = lengthMs < 86_400_000 ? { hour: "2-digit", minute: "2-digit" } : { year: "numeric" };
+  return new Date(ms).toLocaleString("en-GB", { day: "numeric", month: "short", timeZone: "UTC", ...more });
 }
 
 /**

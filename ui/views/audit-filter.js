@@ -69,6 +69,12 @@ function parseDetails(text) {
 /** Returns a link to the view `query`, narrowed to one value of a field of `FIELDS`. */
 export const fieldLink = (query, name, text) => link(["audit"], { ...query, [name]: quote(text) });
 
+/** Returns advice if a path in `query` probably means a standard field, which no path matches. */
+export function suggestField(query) {
+  const [name, label] = FIELDS.find(([name]) => name in parseDetails(query.details)) ?? [];
+  return name && `Details does not search an entry's standard field ${name}: use the box ${label}.`;
+}
+
 /** Returns a link to the view `query`, narrowed to one value at a path. */
 export function valueLink(query, { path, text }) {
   // A path must not begin like one of jq or like a JSON Pointer, but a field's name may.

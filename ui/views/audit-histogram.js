@@ -35,7 +35,7 @@ export async function showHistogram(element, log, filter, signal) {
       title: "Entries over time",
       note: cursor
         ? `Incomplete: counting has stopped at ${total}. Choose a shorter range.`
-        : `${total} in total. Each bar is ${formatDuration(intervalMs)}.`,
+        : `${total} in total. Each bar is ${formatDuration(intervalMs)}. Times are in UTC.`,
       format: formatCount,
       lines: { entries: "Entries" },
       barLabel: ({ ms }) => dateLabel(ms, intervalMs),

@@ -10,6 +10,7 @@ import {
   filterForm,
   logPath,
   parseList,
+  suggestField,
   toFilter,
   toggleColumnLink,
   valueLink,
@@ -160,7 +161,7 @@ export function mount(container, { query }, viewSignal) {
       fill(status, "");
       const text = following
         ? "Entries appear here as they are logged."
-        : "No matching entries. Try a longer time range or fewer filters.";
+        : `No matching entries. ${suggestField(query) ?? "Try a longer time range or fewer filters."}`;
       return fill(results, emptyBox(text));
     }
     preview = createPreview(entries, listShown);

@@ -17,8 +17,12 @@ function limitSelect(names) {
   return select({ name: "limit", required: true }, options.length > 1 ? [["", "Choose…"], ...options] : options);
 }
 
-function describeRefund({ refunded, metered = {}, unmatched = [] }, name) {
-  const lines = Object.entries(metered).map(([name, returned]) => describeReturned(name, returned));
+function describeRefund({ refunded, metered = {}, unmatched = [] }, name, amount) {
+  const lines = Object.entries(metered).flatMap(([name, returned]) => {
+    const rest = amount - returned.allowance - returned.credits - returned.overage - (returned.unrefunded ?? 0);
+    const shortfall = `The other ${formatCount(rest)} were not billed in that period. For earlier usage, enter its time.`;
+    return [describeReturned(name, returned), ...(rest > 0 ? [shortfall] : [])];
+  });
   if (lines.length > 0) return lines.join(" ");
   if (unmatched.length > 0)
     return "Nothing was refunded: the limit has no count, or your token lacks the scope billing.";
@@ -34,6 +38,7 @@ export function confirmRefund({ binding, id, type, limits }, identifier, billed,
   const names = [...listNames(limits), ...billed];
   // An amount can address only a limit that has a name.
   const limit = names.length > 0 ? limitSelect(names) : undefined;
+  const time = billed.length > 0 ? timeInput("time") : undefined;
   // The idempotency key makes a retry after a lost response safe. `randomUUID` is unavailable without HTTPS.
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
   confirmChange("Refund usage?", "Refund", status, done, {
@@ -43,13 +48,18 @@ export function confirmRefund({ binding, id, type, limits }, identifier, billed,
       " is reduced.",
       type && " If your token has the scope billing, the bill is reduced too.",
     ],
-    fields: [limit && field("Limit", limit), field("Amount", amount)],
+    fields: [
+      limit && field("Limit", limit),
+      field("Amount", amount),
+      time && field("Billed at, in your local time (by default now)", time),
+    ],
     async apply() {
       const path = limiterPath(binding, id, "refund");
       const number = amount.valueAsNumber;
       const body = { type: type ?? undefined, identifier, amount: limit ? { [limit.value]: number } : number };
-      const response = await postJson(path, body, { key: `${key}-${limit?.selectedIndex}-${number}` });
-      return describeRefund(response, limit?.value);
+      body.time = time && readTime(time);
+      const response = await postJson(path, body, { key: `${key}-${limit?.selectedIndex}-${number}-${body.time}` });
+      return describeRefund(response, limit?.value, number);
     },
   });
 }
@@ -78,7 +88,12 @@ export function confirmGrant({ binding, type, identifier }, limits, status, done
       subject(identifier),
       " uses credits once a period's allowance is used up. This requires the scope billing.",
     ],
-    fields: [field("Limit", limit), field("Amount", amount), field("Id", id), field("Expires (optional)", expires)],
+    fields: [
+      field("Limit", limit),
+      field("Amount", amount),
+      field("Id", id),
+      field("Expires, in your local time (optional)", expires),
+    ],
     async apply() {
       const grant = {
         limit: limit.value,

@@ -63,7 +63,10 @@ function planForms({ plan: current, pendingPlan: next }, plans) {
   const fields = [field("Plan", select({ name: "plan" }, names, current))];
   const pendingFields = [
     field("Next plan", select({ name: "plan" }, [["", "No plan"], ...names], next?.plan)),
-    futureTime("From (by default the end of the period)", next?.atPeriodEnd ? undefined : next?.time),
+    futureTime(
+      "From, in your local time (by default the end of the period)",
+      next?.atPeriodEnd ? undefined : next?.time,
+    ),
   ];
   const readPending = ({ plan, time }) => ({ pendingPlan: { plan: plan.value || undefined, time: readTime(time) } });
   return [
@@ -73,7 +76,7 @@ function planForms({ plan: current, pendingPlan: next }, plans) {
 }
 
 function blockForm({ block }) {
-  const fields = [futureTime("Until (optional)", block?.expiresTime)];
+  const fields = [futureTime("Until, in your local time (optional)", block?.expiresTime)];
   return { title: "Block", fields, read: ({ time }) => ({ block: { expiresTime: readTime(time) } }) };
 }
 
@@ -97,7 +100,7 @@ function overrideForm({ key, algorithm, metered }, change) {
     algorithm === "token-bucket" && field("Burst", numberInput("burst", change.burst)),
     field("Mode", select({ name: "soft" }, MODES, String(change.soft))),
     ...(metered ? alertFields(change) : []),
-    futureTime("Until (optional)", change.expiresTime),
+    futureTime("Until, in your local time (optional)", change.expiresTime),
   ];
   function read(inputs) {
     const amounts = { requests: readNumber(inputs.requests), burst: readNumber(inputs.burst) };

@@ -6,7 +6,17 @@ use serde_json::{Value, json};
 
 use tallykeep_client::Filter;
 
+use crate::errln;
 use crate::time::{format_millis, parse_past, parse_past_end};
+
+/// The standard fields that an event may contain itself, with the options that search them.
+const STANDARD_OPTIONS: [(&str, &str); 5] = [
+    ("type", "--type"),
+    ("action", "--action"),
+    ("userId", "--user"),
+    ("ip", "--ip"),
+    ("tenant", "--tenant"),
+];
 
 /// Filter conditions. An entry must meet all of them.
 #[derive(Clone, Debug, clap::Args)]
@@ -91,8 +101,16 @@ impl Conditions {
         self.since.or(self.until).map(|_| format!("The filters select entries{since}{until}."))
     }
 
-    /// Converts the conditions to the client library's filter type.
+    /// Converts the conditions to the client library's filter type. Prints a note for each path that probably means a
+    /// standard field, which no path matches.
     pub(crate) fn to_filter(&self) -> Filter {
+        for (field, option) in STANDARD_OPTIONS {
+            if self.detail.iter().any(|(path, _)| path == field) {
+                errln!(
+                    "note: --detail does not search an entry's standard field {field}; {option} does"
+                );
+            }
+        }
         let mut details = BTreeMap::<_, Vec<_>>::new();
         for (path, text) in &self.detail {
             details.entry(path.clone()).or_default().push(json!(text));

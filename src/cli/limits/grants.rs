@@ -14,7 +14,7 @@ use crate::bounds::COMMAND_TIMEOUT;
 use crate::terminal::{
     self, Table, format_optional, format_table, print_response, to_body, to_json,
 };
-use crate::{Endpoints, Error, time};
+use crate::{Endpoints, Error, errln, time};
 
 const HEADING: [&str; 8] =
     ["ID", "LIMIT", "STATE", "AMOUNT", "USED", "BALANCE", "REMOVED", "EXPIRES"];
@@ -90,9 +90,11 @@ struct List {
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
+    let mut requested_expiry = None;
     let request = match &args.command {
         Command::Create { r#type, identifier, limit, amount, id, expires } => {
             let expires = time::resolve_future(&client, *expires).await?;
+            requested_expiry = Some(expires);
             let body = json!({"type": r#type, "identifier": identifier, "id": id, "limit": limit, "amount": amount,
                 "expiresTime": expires});
             Request::post(["grants"], to_body(&body)).repeatable()
@@ -107,6 +109,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let request = request.parameters([("binding", args.binding)]);
     let response = client.call(&request).await?;
     let grant: Grant = response.json()?;
+    if requested_expiry.is_some_and(|expiry_ms| expiry_ms != grant.expires_time) {
+        errln!(
+            "note: a grant with this id already exists, and keeps its expiry; no credits were added"
+        );
+    }
     print_response(&response, args.json, || format_table(HEADING, [to_cells(&grant)]))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -197,7 +197,9 @@ pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
     let mut text = match &unmatched[..] {
         [] => format!("refunded {refunded}\n"),
         names => {
-            format!("refunded {refunded}; {names:?} have no count, or need the scope billing\n")
+            format!(
+                "refunded {refunded}; {names:?} have no count, or are metered and need --type and the scope billing\n"
+            )
         }
     };
     for (name, returned) in metered {

@@ -157,6 +157,14 @@ async fn duration_points_to_the_future_in_expiries_and_to_the_past_in_usage() {
         assert_eq!(cluster.command(line).await.0, Some(2), "{line}");
     }
 
+    for (line, note) in [
+        ("grants create api acme tokens 5 --grant-id a --expires-in 9d", "keeps its expiry"),
+        ("query --detail action=deleted", "--action does"),
+    ] {
+        let (_, _, stderr) = cluster.command(line).await;
+        assert!(stderr.contains(note), "{line}: {stderr}");
+    }
+
     // A date is a day in the customer's own time zone, even if the command does not repeat the zone.
     cluster.command_ok("terms billing-period api new --timezone America/New_York").await;
     let terms = cluster.command_ok("terms billing-period api new --anchor 2026-01-15").await;

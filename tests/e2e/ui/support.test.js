@@ -164,6 +164,25 @@ test("where did the credits go: the page accounts for them, before and after a r
   await checkLayoutsAndClose(page, "support-refund");
 });
 
+test("a refund can name an earlier period, and says how much of it was not billed there", async () => {
+  const page = await openAsSupport("#/customer?identifier=acme");
+  const dialog = page.getByRole("dialog");
+  await page.getByRole("button", { name: "Refund…" }).first().click();
+  await dialog.getByLabel("Limit").selectOption("images");
+  await dialog.getByLabel("Amount").fill("30");
+  await dialog.getByLabel("Billed at").fill(new Date(Date.now() - 3 * 86_400_000).toISOString().slice(0, 16));
+  await dialog.getByRole("button", { name: "Refund", exact: true }).click();
+  await page.locator(".result:focus", { hasText: /nothing was refunded/i }).waitFor();
+  await page.getByText("200 of 300").waitFor();
+
+  await page.getByRole("button", { name: "Refund…" }).first().click();
+  await dialog.getByLabel("Limit").selectOption("images");
+  await dialog.getByLabel("Amount").fill("230");
+  await dialog.getByRole("button", { name: "Refund", exact: true }).click();
+  await page.locator(".result:focus", { hasText: "The other 30 were not billed in that period." }).waitFor();
+  await page.context().close();
+});
+
 test("who deleted this bucket: clicks on values narrow the list, and the URL keeps the view", async () => {
   const page = await openAsSupport("#/audit");
   const waitForCount = (count) => page.getByText(`Showing ${count} entr`).waitFor();
