@@ -35,17 +35,19 @@ pub const SESSION_TTL_MS: u64 = 60 * 60 * 1000;
 /// Maximum number of groups per session whose outcomes are stored for a retry. Many groups of checks may overtake a
 /// bulk group, and their outcomes stay until it is applied.
 pub const SESSION_OUTCOMES_MAX: usize = 256;
-/// Maximum number of times that a tick's work limit is doubled while there is a backlog of expired data. The longest
-/// tick then takes about 30 ms.
-pub const TICK_DOUBLINGS_MAX: u32 = 4;
-/// Maximum number of limiter windows that a tick expires if there is no backlog. That takes about 2 ms, during which
-/// checks wait.
-pub const TICK_WINDOWS_MAX: usize = 256;
-/// Maximum number of individual audit entries that a tick removes. A backlog raises this limit; see
-/// [`TICK_DOUBLINGS_MAX`].
-pub const TICK_ENTRIES_MAX: usize = 256;
-/// Maximum number of individual archived entries that one command removes: as many as the longest tick.
-pub const EXPIRE_ENTRIES_MAX: u64 = (TICK_ENTRIES_MAX as u64) << TICK_DOUBLINGS_MAX;
+/// Maximum number of expired rows of each kind that a tick removes on a cluster without load: limiter windows,
+/// reservations, idempotency keys, individual audit entries, and the terms of a deleted policy. Each kind takes about
+/// 2 ms, during which checks wait.
+pub const TICK_ROWS_MAX: usize = 256;
+/// Maximum number of [tasks](crate::limits::schedule) that a tick runs on a cluster without load. That many statements
+/// take about 2 ms.
+pub const TICK_TASKS_MAX: usize = 24;
+/// Maximum number of rows of each kind that a tick removes in addition, to keep up with the load.
+pub const TICK_CATCH_UP_ROWS_MAX: u64 = 8192;
+/// Maximum number of tasks that a tick runs in addition, to keep up with the load.
+pub const TICK_CATCH_UP_TASKS_MAX: u64 = 4096;
+/// Maximum number of individual archived entries that one command removes: as many as one group can append.
+pub const EXPIRE_ENTRIES_MAX: u64 = 1024;
 /// Maximum number of audit shards that one tick inspects.
 pub const TICK_SHARDS_MAX: usize = 32;
 /// Maximum number of feed extents that are removed together with a whole shard. A shard with more extents is first
@@ -69,8 +71,6 @@ pub const LATE_USAGE_MS_MAX: u64 = 35 * 24 * 60 * 60 * 1000;
 pub const EARLY_USAGE_MS_MAX: u64 = 5 * 60 * 1000;
 /// Maximum number of restores that are remembered separately, to mark statements as incomplete.
 pub const RESTORES_MAX: usize = 16;
-/// Maximum number of idempotency keys that a tick removes. A backlog raises this limit; see [`TICK_DOUBLINGS_MAX`].
-pub const TICK_KEYS_MAX: usize = 256;
 /// The default retention of idempotency keys: one day.
 pub const KEY_RETENTION_MS_DEFAULT: u64 = 24 * 60 * 60 * 1000;
 /// The default maximum number of outcomes stored for idempotency keys: about 150 bytes of disk each.
@@ -81,8 +81,6 @@ pub const POLICIES_MAX: u64 = 1000;
 pub const PLANS_MAX: usize = 100;
 /// Maximum number of identifiers with terms across all policies: about 250 bytes of memory each.
 pub const TERMS_MAX: u64 = 1_000_000;
-/// Maximum number of identifiers of a deleted policy whose terms one tick removes.
-pub const TICK_TERMS_MAX: usize = 2_000;
 /// How long a token bucket and the row of ended terms are kept at most in case the rate has changed, in ms.
 pub const RATE_KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 /// The retry delay if only open reservations are in the way, in ms. A reservation can end at any moment, so waiting for
@@ -106,9 +104,6 @@ pub const RESERVATION_KEPT_MS: u64 = 5 * 60 * 1000;
 /// Maximum time by which a tick may be late in expiring a reservation, in ms. If the tick is later, the reservation's
 /// removal needs its own row in the alarm table.
 pub const RESERVATION_LATE_MS: u64 = 10 * 1000;
-/// Maximum number of reservations that a tick expires or removes. A backlog raises this limit; see
-/// [`TICK_DOUBLINGS_MAX`].
-pub const TICK_RESERVATIONS_MAX: usize = 256;
 /// Maximum number of API tokens.
 pub const TOKENS_MAX: u64 = 1000;
 /// How far a reported use of a token may be ahead of the leader's time, in ms. A node may see midnight slightly earlier.
@@ -117,9 +112,6 @@ pub const TOKEN_USE_AHEAD_MS_MAX: u64 = 60 * 1000;
 pub const RETENTION_MS_DEFAULT: u64 = 30 * 24 * 60 * 60 * 1000;
 /// The default retention of the usage logs: 400 days, which includes the same month of the previous year.
 pub const USAGE_RETENTION_MS_DEFAULT: u64 = 400 * 24 * 60 * 60 * 1000;
-/// Maximum number of [tasks](crate::limits::schedule) that a tick runs. A backlog raises this limit; see
-/// [`TICK_DOUBLINGS_MAX`].
-pub const TICK_TASKS_MAX: usize = 64;
 /// Maximum difference between the cluster's clock and the nodes' wall clocks that is corrected without an operator.
 /// Also the longest time that the clock may skip without an operator's confirmation.
 pub const CLOCK_ERROR_MS_MAX: u64 = 15 * 60 * 1000;

@@ -65,8 +65,7 @@ use tallykeep_primitives::codec;
 use tallykeep_tlog::Salt;
 
 use crate::format::{
-    TICK_DOUBLINGS_MAX, TICK_ENTRIES_MAX, TICK_KEYS_MAX, TICK_RESERVATIONS_MAX, TICK_TASKS_MAX,
-    TICK_WINDOWS_MAX,
+    TICK_CATCH_UP_ROWS_MAX, TICK_CATCH_UP_TASKS_MAX, TICK_ROWS_MAX, TICK_TASKS_MAX,
 };
 use audit::{archive, entry, head, import, legal_hold, redaction, signers, witnesses};
 use cluster::idempotency::{KeyStore, KeyTotals};
@@ -108,14 +107,24 @@ struct Registers {
     shards: u64,
     /// Lower bound for the steady times at which limiter cells are scheduled for expiry, in ms. Ticks scan from here.
     windows_from_ms: u64,
-    /// Number of times that a tick's work limit is currently doubled. It increases while ticks leave a backlog of
-    /// expired data.
-    tick_doublings: u32,
+    /// The work that has arrived since the last tick, if that tick left a backlog.
+    arrivals: Option<Arrivals>,
     /// The state of the erasure of redacted texts from the nodes' files.
     erasures: redaction::Erasures,
     /// A BLAKE3 hash chain over the writes of all batches so far.
     #[serde(with = "serde_bytes")]
     hash: [u8; 32],
+}
+
+/// The work that clients have caused between two ticks. While there is a backlog, a tick does this work in addition to
+/// its fixed amount. So the backlog shrinks under any load, and a tick is long only if the batches around it are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Arrivals {
+    /// The number of checks, entries and other operations.
+    operations: u64,
+    /// The number of scheduled tasks. They are counted separately, because few operations cause one, and one costs as
+    /// much as ten checks.
+    tasks: u64,
 }
 
 impl Registers {
@@ -141,8 +150,8 @@ struct Transaction<'a> {
     /// change applies only from a new version on.
     version: &'a mut u8,
     random: [u8; RANDOM_BYTES],
-    /// Caches the current day's audit shard and the day, by namespace key.
-    today: BTreeMap<[u8; 32], (ObjectRef, u32)>,
+    /// Caches the daily audit shards, by namespace key and day.
+    daily_shards: BTreeMap<([u8; 32], u32), ObjectRef>,
     /// Caches the policies that checks have used, by namespace and type.
     policies: RefCell<BTreeMap<NamespaceId, BTreeMap<String, policy::PolicyRecord>>>,
     events: Vec<Event>,
@@ -236,11 +245,11 @@ impl Transaction<'_> {
         entry::derive_salt(self.random.last_chunk().expect("more than 16 bytes"), body)
     }
 
-    /// Returns the current day's audit shard and the day, for the namespace with this key.
-    fn todays_shard(&mut self, key: &[u8; 32]) -> &(ObjectRef, u32) {
-        let now_ms = self.now_ms();
-        let today = self.today.entry(*key);
-        today.or_insert_with(|| daily_shard(&Namespace::from_key(*key), now_ms))
+    /// Returns the audit shard for the day of `at_ms` and that day, for the namespace with this key.
+    fn daily_shard(&mut self, key: &[u8; 32], at_ms: u64) -> (ObjectRef, u32) {
+        let day = utc_day(at_ms);
+        let shard = self.daily_shards.entry((*key, day));
+        (shard.or_insert_with(|| daily_shard(&Namespace::from_key(*key), at_ms).0).clone(), day)
     }
 }
 
@@ -406,7 +415,7 @@ impl Machine {
             reservations,
             version,
             random,
-            today: BTreeMap::new(),
+            daily_shards: BTreeMap::new(),
             policies: RefCell::default(),
             events: Vec::new(),
         };
@@ -433,6 +442,9 @@ fn apply_session_group(
         GroupStatus::Unknown => return Ok(GroupOutcome::SessionUnknown),
         GroupStatus::Acknowledged => return Ok(GroupOutcome::Acknowledged),
         GroupStatus::Full => return Ok(GroupOutcome::SessionFull),
+    }
+    if let Some(arrivals) = &mut tx.registers.arrivals {
+        arrivals.operations += commands.iter().map(Command::weight).sum::<usize>() as u64;
     }
     let results = commands.iter().map(|command| match command {
         Command::One(operation) => Ok(operation.apply(tx)?),
@@ -494,19 +506,18 @@ fn apply_system_command(
 /// Removes expired data, up to the limits of one tick.
 fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> ApplyResult<Outcome> {
     let steady_ms = tx.steady_ms();
-    let doublings = tx.registers.tick_doublings.min(TICK_DOUBLINGS_MAX);
+    let Arrivals { operations, tasks } = tx.registers.arrivals.take().unwrap_or_default();
+    // Ticks may visit a row twice: they expire a reservation and later remove it, and do the same with a period.
+    let rows_max = TICK_ROWS_MAX + (2 * operations).min(TICK_CATCH_UP_ROWS_MAX) as usize;
+    let tasks_max = TICK_TASKS_MAX + (2 * tasks).min(TICK_CATCH_UP_TASKS_MAX) as usize;
     let mut stats = TickStats::default();
-    limiter::expire_cells(tx, TICK_WINDOWS_MAX << doublings, &mut stats)?;
-    reservation::expire_due(tx, TICK_RESERVATIONS_MAX << doublings, &mut stats)?;
-    stats.more |= reservation::remove_abandoned(tx, TICK_RESERVATIONS_MAX << doublings)?;
-    stats.more |= schedule::run_due(tx, TICK_TASKS_MAX << doublings)?;
-    audit::remove_expired(tx, TICK_ENTRIES_MAX << doublings, &mut stats)?;
-    stats.more |= keys.remove_expired(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
-    // Data can expire as fast as it was written, so ticks must be able to remove it as fast.
-    tx.registers.tick_doublings = match stats.more {
-        true => (doublings + 1).min(TICK_DOUBLINGS_MAX),
-        false => 0,
-    };
+    limiter::expire_cells(tx, rows_max, &mut stats)?;
+    reservation::expire_due(tx, rows_max, &mut stats)?;
+    stats.more |= reservation::remove_abandoned(tx, rows_max)?;
+    stats.more |= schedule::run_due(tx, tasks_max)?;
+    audit::remove_expired(tx, rows_max, &mut stats)?;
+    stats.more |= keys.remove_expired(&mut tx.rows, steady_ms, rows_max)?;
+    tx.registers.arrivals = stats.more.then(Arrivals::default);
     tx.events.push(Event::Ticked(stats));
     Ok(Outcome::Ticked(stats))
 }

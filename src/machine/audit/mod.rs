@@ -76,14 +76,14 @@ pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> ApplyResult<Outcome> 
 fn resolve_shard(tx: &mut Transaction, shard: &ShardRef) -> (ObjectRef, Option<u32>) {
     match shard {
         ShardRef::Day { key } => {
-            let (object, day) = tx.todays_shard(key);
-            (object.clone(), Some(*day))
+            let (object, day) = tx.daily_shard(key, tx.now_ms());
+            (object, Some(day))
         }
         ShardRef::Object { object, key } => match &object.name {
             Some(name) => (object.clone(), entry::parse_day(name)),
             // Only the id is known. Clients can compute the id of the day's shard themselves.
-            None => match tx.todays_shard(key) {
-                (today, day) if today.id == object.id => (today.clone(), Some(*day)),
+            None => match tx.daily_shard(key, tx.now_ms()) {
+                (today, day) if today.id == object.id => (today, Some(day)),
                 _ => (object.clone(), None),
             },
         },

@@ -114,7 +114,7 @@ pub(crate) fn set(tx: &mut Transaction, to_ms: u64) -> ApplyResult<Outcome> {
     if to_ms < from_ms {
         crate::audit::head::record_all_heads(tx)?;
     }
-    tx.today.clear();
+
     let registers = &mut *tx.registers;
     let clock = &mut registers.clock;
     clock.moves += 1;

@@ -63,6 +63,9 @@ impl Task {
             tx.rows.put(Table::Register, keys::SCHEDULE.to_vec(), alarm.clone());
         }
         tx.rows.put(Table::Alarm, alarm, value.to_vec());
+        if let Some(arrivals) = &mut tx.registers.arrivals {
+            arrivals.tasks += 1;
+        }
         Ok(())
     }
 

@@ -21,7 +21,7 @@ use super::schedule::Task;
 use super::{calendar, plan};
 use crate::command::SetTerms;
 use crate::error::ApplyResult;
-use crate::format::{COUNTS_MAX, RATE_KEPT_MS, TERMS_MAX, TICK_TERMS_MAX};
+use crate::format::{COUNTS_MAX, RATE_KEPT_MS, TERMS_MAX, TICK_ROWS_MAX};
 use crate::outcome::{Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
 use crate::{Transaction, keys};
@@ -205,8 +205,8 @@ pub(super) fn update(tx: &mut Transaction, key: &[u8], policy_key: &[u8]) -> io:
 pub(super) fn remove_orphans(tx: &mut Transaction, first: &[u8]) -> io::Result<()> {
     let (policy_number, _) = split_key(first)?;
     let to = keys::terms_key(policy_number + 1, "");
-    let rows = tx.rows.scan(Table::Register, first, &to, TICK_TERMS_MAX)?;
-    if let Some((last, _)) = rows.get(TICK_TERMS_MAX - 1) {
+    let rows = tx.rows.scan(Table::Register, first, &to, TICK_ROWS_MAX)?;
+    if let Some((last, _)) = rows.get(TICK_ROWS_MAX - 1) {
         Task::RemoveOrphans.schedule(tx, tx.confirmed_ms(), last, &[])?;
     }
     for (key, value) in rows {

@@ -6,6 +6,7 @@
 //! Other entries go to the current day's shard.
 
 use std::io;
+use std::sync::LazyLock;
 
 use tallykeep_primitives::usage::{self, Action, UsageEntry};
 
@@ -21,6 +22,8 @@ pub const NAME: &str = usage::BINDING;
 /// The id of the usage namespace.
 pub const NAMESPACE: NamespaceId = NamespaceId(0xd2f1_444e_d989_4114_u64.to_be_bytes());
 
+static KEY: LazyLock<[u8; 32]> = LazyLock::new(|| *Namespace::new(NAME).key());
+
 /// Appends an entry to a usage log. Quotas do not apply.
 pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
     let now_ms = tx.now_ms();
@@ -28,7 +31,7 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
         Action::Statement(statement) | Action::Correction(statement) => statement.end_time,
         _ => now_ms,
     };
-    let (object, day) = entry::daily_shard(&Namespace::new(NAME), day_ms);
+    let (object, day) = tx.daily_shard(&KEY, day_ms);
     let mut record = match audit::find_object(&tx.rows, &object)? {
         Some(record) => record,
         None => audit::create_shard(tx, now_ms, &object)?,
