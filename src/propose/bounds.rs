@@ -54,7 +54,7 @@ pub const LEADER_QUEUE_MAX: usize = 1024;
 pub const BATCH_GROUPS_MAX: usize = 64;
 /// No further group is added to a batch once its commands reach this size.
 pub const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// How long the leader waits for further groups of the nodes that had groups in the previous log entry.
+/// How long the leader waits for the clients of the previous log entry to continue.
 pub const GATHER_TIMEOUT: Duration = Duration::from_millis(1);
 
 const _: () = assert!(

@@ -102,8 +102,7 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
             continue;
         }
         let groups: Vec<_> = submitted.iter().map(|submitted| submitted.group.clone()).collect();
-        let sessions = groups.iter().map(|group| group.session);
-        let sessions = sessions.filter(|session| *session != NO_SESSION).collect();
+        let next_expected = ExpectedGroups::after(&groups);
         // A batch that moves the clock is in flight alone, because the time of the next one depends on its result.
         let is_alone = !node.is_time_known() || groups.iter().any(sets_clock);
         if is_alone {
@@ -129,7 +128,7 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
         window.wait_for_capacity(node.round_trip()).await;
         if window.is_empty() {
             let deadline = Some(Instant::now() + GATHER_TIMEOUT);
-            expected = ExpectedGroups { sessions, deadline };
+            expected = ExpectedGroups { earlier_groups: waiting.len(), deadline, ..next_expected };
         }
     }
 }
@@ -145,10 +144,42 @@ fn sets_clock(group: &Group) -> bool {
 /// groups arrive within a fraction of a millisecond of each other. Waiting for these groups is worthwhile, because a
 /// log entry costs as much as twenty checks. Also, a group that arrives too late for a batch must wait until that batch
 /// is applied.
+///
+/// Behind a load balancer, a client continues at another node. So the wait also ends when as many commands have arrived
+/// as the last batch contained. In particular, a lone client never waits for itself.
 #[derive(Default)]
 struct ExpectedGroups {
     sessions: BTreeSet<u64>,
+    commands: usize,
+    /// The number of groups that were queued before the last batch ended. Their commands come from other clients.
+    earlier_groups: usize,
     deadline: Option<Instant>,
+}
+
+impl ExpectedGroups {
+    /// Expects the clients of `batch` to continue.
+    fn after(batch: &[Group]) -> Self {
+        let of_clients = || batch.iter().filter(|group| group.session != NO_SESSION);
+        Self {
+            sessions: of_clients().map(|group| group.session).collect(),
+            commands: of_clients().map(|group| group.commands.len()).sum(),
+            ..Self::default()
+        }
+    }
+
+    fn record_arrival(&mut self, group: &Group) {
+        self.sessions.remove(&group.session);
+        if self.earlier_groups > 0 {
+            self.earlier_groups -= 1;
+        } else if group.session != NO_SESSION {
+            self.commands = self.commands.saturating_sub(group.commands.len());
+        }
+    }
+
+    /// Returns the deadline, unless everything that was expected has arrived.
+    fn pending_deadline(&self) -> Option<Instant> {
+        self.deadline.filter(|_| !self.sessions.is_empty() && self.commands > 0)
+    }
 }
 
 /// Collects the next batch: all waiting groups, and the expected groups if they arrive in time. A bulk group ends
@@ -159,24 +190,22 @@ async fn collect_batch(
     mut expected: ExpectedGroups,
 ) -> Vec<QueuedGroup> {
     let mut bytes = first.bytes;
-    expected.sessions.remove(&first.group.session);
+    expected.record_arrival(&first.group);
     let mut submitted = vec![first];
     while submitted.len() < BATCH_GROUPS_MAX
         && bytes < BATCH_BYTES_MAX
         && submitted.last().is_some_and(|last| !last.is_bulk)
     {
-        let next = match (waiting.try_recv(), expected.deadline) {
+        let next = match (waiting.try_recv(), expected.pending_deadline()) {
             (Ok(next), _) => next,
-            (Err(_), Some(deadline)) if !expected.sessions.is_empty() => {
-                match timeout_at(deadline, waiting.recv()).await {
-                    Ok(Some(next)) => next,
-                    Ok(None) | Err(_) => break,
-                }
-            }
-            (Err(_), _) => break,
+            (Err(_), Some(deadline)) => match timeout_at(deadline, waiting.recv()).await {
+                Ok(Some(next)) => next,
+                Ok(None) | Err(_) => break,
+            },
+            (Err(_), None) => break,
         };
         bytes += next.bytes;
-        expected.sessions.remove(&next.group.session);
+        expected.record_arrival(&next.group);
         submitted.push(next);
     }
     submitted
@@ -255,5 +284,53 @@ fn reply_all(submitted: Vec<QueuedGroup>, outcome: Result<Vec<GroupOutcome>, Pro
     };
     for submitted in submitted {
         let _ = submitted.reply.send(Err(error));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds a group from its session and its number of commands.
+    fn build_group((session, commands): (u64, usize)) -> Group {
+        Group { session, ..Group::outside_session(vec![Command::Tick; commands]) }
+    }
+
+    /// Returns true if the leader waits for more after the batch `last`, although the groups `earlier` were queued during
+    /// that batch, and the groups `later` have arrived since.
+    async fn waits(
+        last: &[(u64, usize)],
+        earlier: &[(u64, usize)],
+        later: &[(u64, usize)],
+    ) -> bool {
+        let (queue, mut waiting) = mpsc::channel(8);
+        for group in earlier.iter().chain(later).copied().map(build_group) {
+            let reply = oneshot::channel().0;
+            assert!(queue.try_send(QueuedGroup { group, bytes: 1, is_bulk: false, reply }).is_ok());
+        }
+        let began = Instant::now();
+        let expected = ExpectedGroups {
+            earlier_groups: earlier.len(),
+            deadline: Some(began + GATHER_TIMEOUT),
+            ..ExpectedGroups::after(&Vec::from_iter(last.iter().copied().map(build_group)))
+        };
+        let first = waiting.recv().await.unwrap();
+        let batch = collect_batch(first, &mut waiting, expected).await;
+        assert_eq!(batch.len(), earlier.len() + later.len());
+        Instant::now() > began
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_leader_does_not_wait_for_clients_that_have_continued_at_other_nodes() {
+        assert!(!waits(&[(1, 1)], &[], &[(2, 1)]).await);
+        assert!(!waits(&[(1, 1), (NO_SESSION, 1)], &[], &[(2, 1)]).await);
+        assert!(!waits(&[(1, 1), (2, 1)], &[], &[(3, 2)]).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_leader_waits_for_clients_that_have_not_continued_yet() {
+        assert!(waits(&[(1, 5), (2, 5)], &[], &[(1, 5)]).await);
+        assert!(waits(&[(1, 1)], &[(2, 5)], &[]).await);
+        assert!(!waits(&[(1, 5), (2, 5)], &[], &[(1, 1), (2, 1)]).await);
     }
 }
