@@ -241,7 +241,7 @@ pub struct RaftSettings {
     #[schemars(range(min = 1))]
     pub heartbeat_ms: u64,
     /// Minimum election timeout, less than `election_max_ms`. A follower starts an election if it gets no heartbeat for
-    /// a random time between the two.
+    /// `election_max_ms`, which is the leader's lease, plus a random time between the two.
     #[serde_inline_default(250)]
     pub election_min_ms: u64,
     /// Maximum election timeout. It must be less than the request timeout.
