@@ -78,7 +78,22 @@ def _spread(row, name, unit=1):
 
 
 def format_headline(results):
-    """Formats the table for README.md, with the best result of each row in bold."""
+    """Formats the tables for README.md, with the best result of each row in bold."""
+    return f"{_format_check_headline(results)}\n\n{_format_credit_headline(results['credits'])}"
+
+
+def _format_credit_headline(rows):
+    cells = []
+    for pair in zip(rows[::2], rows[1::2], strict=True):
+        if pair[0]["name"].startswith("debit"):
+            rates = [median(row["rounds"], "rate") for row in pair]
+            shown = [f"**{figure(it)}**" if it == max(rates) else figure(it) for it in rates]
+            callers = "one caller" if pair[0]["callers"] == 1 else f"{pair[0]['callers']} callers"
+            cells.append([f"{callers}, {pair[0]['name'].removeprefix('debit, ')}", *shown])
+    return table(["debits of credits per second", "tallykeep", "PostgreSQL"], cells, left=1)
+
+
+def _format_check_headline(results):
     node = (names.OURS, names.IOREDIS_WAITAOF, names.IOREDIS)
     asyncio = (names.OURS_ASYNCIO, names.REDIS_PY_WAITAOF, names.REDIS_PY_ASYNCIO)
     # Omit WAITAOF from the single-caller rows. With one caller, WAITAOF mostly waits for a periodic
