@@ -369,6 +369,18 @@ fn messages() -> Vec<Seed> {
     let copies = encoded(&tallykeep_api_types::Erasure::default());
     add("copies", reply(tallykeep_http::calls::COPIES.kind()), copies);
     add("denials", tallykeep_http::calls::DENIALS.kind(), encoded(&"acme"));
+    let denials = tallykeep_propose::Denials {
+        limit: Some("tokens".to_owned()),
+        reason: tallykeep_primitives::denial::DenialReason::RateLimited,
+        would_deny: false,
+        count: 2,
+        first_ms: 1000,
+        last_ms: 2000,
+        cost: 3,
+        remaining: 0,
+    };
+    let denials = vec![(Namespace::new("n").object("api:acme"), denials)];
+    add("denied", reply(tallykeep_http::calls::DENIALS.kind()), encoded(&denials));
     add("cosign", COSIGN.kind(), encoded(&head_request));
     add("cosigned", reply(COSIGN.kind()), encoded(&(Some([1u8; 32]), Some(vec![2u8; 76]))));
     add("log-key", LOG_KEY.kind(), encoded(&vec![[3u8; 32]]));

@@ -150,7 +150,11 @@ impl Log {
                     })
                     && filter.contains.as_ref().is_none_or(|text| {
                         let values = json.as_object().unwrap().values();
+                        // `details.n` is the only number besides the timestamp, which is not searched.
                         values.filter_map(|value| value.as_str()).any(|value| value.contains(text))
+                            || json["details"]
+                                .get("n")
+                                .is_some_and(|n| n.to_string().contains(text))
                     })
                     && filter.details.iter().all(|(path, values)| {
                         let found = json["details"][path.as_str()].to_string();

@@ -31,7 +31,12 @@ pub fn check(body: &[u8]) -> Verdict {
         assert_eq!(parse_strict(json!(plan).to_string().as_bytes()), Ok(plan));
     }
     if let Ok(change) = with_memory_limit(body, TEXT, || parse_strict::<TermsChange>(body)) {
-        assert_eq!(parse_strict(json!(change).to_string().as_bytes()), Ok(change));
+        let mut written = omit_nulls(json!(change));
+        // An empty `block` or `pendingPlan` means its defaults, but the other fields must not be empty.
+        written.as_object_mut().expect("an object").retain(|name, value| {
+            *value != json!([]) && (name != "overrides" || *value != json!({}))
+        });
+        assert_eq!(parse_strict(written.to_string().as_bytes()), Ok(change));
     }
     let (read, reset) = with_memory_limit(body, TEXT, || {
         (api::parse_object::<Check>(body), api::parse_object::<Reset>(body))
@@ -59,7 +64,7 @@ pub fn check(body: &[u8]) -> Verdict {
     assert!(costs.into_iter().all(|cost| *cost <= REQUESTS_MAX));
     config.iter().flat_map(|limits| limits.iter()).for_each(assert_limit);
     let written = json!({"identifier": identifier, "type": r#type, "config": config, "cost": cost});
-    assert_eq!(api::parse_object(written.to_string().as_bytes()), Ok(check));
+    assert_eq!(api::parse_object(omit_nulls(written).to_string().as_bytes()), Ok(check));
     Verdict::Accepted
 }
 
@@ -169,23 +174,30 @@ pub fn query(body: &[u8]) -> Verdict {
         written["contains"] = json!(text);
         written["ignoreCase"] = json!(ignores_case);
     }
-    let mut written = written.to_string();
-    if let Some(details) = details_json(filter) {
-        written.insert_str(1, &format!(r#""details":{details},"#));
-    }
-    assert_eq!(fuzzing::parse_query_body(written.as_bytes()), read);
+    let expected = QueryBody {
+        filter: check_and_remove_details(filter),
+        limit: *limit,
+        cursor: cursor.clone(),
+    };
+    assert_eq!(fuzzing::parse_query_body(written.to_string().as_bytes()), Ok(expected));
     cursors::assert_pages(filter, *limit, cursor.as_deref());
     Verdict::Accepted
 }
 
-/// Formats the filter's `details` as JSON, or returns `None` if they are empty. Builds the text by
-/// hand, because `serde_json::Value` would round numbers.
-pub(super) fn details_json(filter: &Filter) -> Option<String> {
-    let paths = Vec::from_iter(filter.details.iter().map(|(path, values)| {
-        let values = Vec::from_iter(values.iter().map(Scalar::as_json));
-        format!("{}:[{}]", json!(path.as_str()), values.join(","))
-    }));
-    (!paths.is_empty()).then(|| format!("{{{}}}", paths.join(",")))
+/// Asserts that each value in the filter's `details` survives a round trip, and returns the filter
+/// without them. The values are checked separately, because parsing adds their other spellings.
+pub(super) fn check_and_remove_details(filter: &Filter) -> Filter {
+    for value in filter.details.values().flatten() {
+        assert!(Scalar::parse_spellings(value.as_json()).is_some_and(|all| all.contains(value)));
+    }
+    Filter { details: Default::default(), ..filter.clone() }
+}
+
+/// Removes the fields that are null, at any depth, as a client does.
+fn omit_nulls(value: Value) -> Value {
+    let Value::Object(fields) = value else { return value };
+    let present = fields.into_iter().filter(|(_, value)| !value.is_null());
+    Value::from_iter(present.map(|(name, value)| (name, omit_nulls(value))))
 }
 
 /// Parses the body of `/check/batch`. This also covers `/log/batch`, whose body differs only in a
@@ -215,7 +227,10 @@ pub fn members(body: &[u8]) -> Verdict {
         Err(error) => return assert_client_error(&error, body),
     };
     assert_json(body);
-    assert_eq!(parse_strict(json!(change).to_string().as_bytes()).as_ref(), Ok(&change));
+    assert_eq!(
+        parse_strict(omit_nulls(json!(change)).to_string().as_bytes()).as_ref(),
+        Ok(&change)
+    );
     match raft::check_change(&change) {
         Ok(()) => Verdict::Accepted,
         Err(reason) => {

@@ -92,10 +92,6 @@ pub fn parameters(text: &[u8]) -> Verdict {
             write!(rebuilt, "&{name}={value}").expect("writing to a String cannot fail");
         }
     }
-    if let Some(details) = super::bodies::details_json(&filter) {
-        write!(rebuilt, "&details={}", percent_encoded(&details))
-            .expect("writing to a String cannot fail");
-    }
     if let Some(text) = contains {
         write!(rebuilt, "&ignoreCase={ignores_case}&contains={}", percent_encoded(text))
             .expect("writing to a String cannot fail");
@@ -104,7 +100,8 @@ pub fn parameters(text: &[u8]) -> Verdict {
         Order::Asc => "&order=asc",
         Order::Desc => "&order=desc",
     };
-    assert_eq!(fuzzing::parse_export_query(&rebuilt), Ok((format, filter)));
+    let expected = super::bodies::check_and_remove_details(&filter);
+    assert_eq!(fuzzing::parse_export_query(&rebuilt), Ok((format, expected)));
     Verdict::Accepted
 }
 

@@ -111,10 +111,8 @@ async fn shortening_the_retention_previews_deletions_and_requires_confirmation()
     for (days, count) in [(200, 3), (100, 5), (60, 7), (10, 11)] {
         import(api, days, count).await;
     }
-    assert_eq!(
-        cluster.command("legal-hold put case --reason subpoena --until 150d").await.0,
-        Some(0)
-    );
+    let until_ms = now_ms() - 150 * DAY_MS;
+    cluster.command_ok(&format!("legal-hold put case --reason subpoena --until {until_ms}")).await;
     let revision = api.get(1, PATH).await.json()["revision"].clone();
 
     // Shortening the retention deletes entries, so `confirm: true` alone is not enough. The request

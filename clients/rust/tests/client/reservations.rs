@@ -56,11 +56,17 @@ async fn read_settlements(node: &FakeNode, client: &Client) -> Vec<Value> {
 }
 
 fn commit(id: &str, cost: Value) -> Value {
-    json!({"reservation": id, "action": "commit", "cost": cost})
+    let mut item = json!({"reservation": id, "action": "commit"});
+    if !cost.is_null() {
+        item["cost"] = cost;
+    }
+    item
 }
 
 fn fail(id: &str, cost: Value) -> Value {
-    json!({"reservation": id, "action": "commit", "cost": cost, "failed": true})
+    let mut item = commit(id, cost);
+    item["failed"] = json!(true);
+    item
 }
 
 fn release(id: &str) -> Value {
