@@ -260,6 +260,7 @@ async function badQueries(episode) {
     await sendInvalid("time not an integer", { endTime: value });
   }
   for (const value of [7, true, [], {}, null]) await sendInvalid("type not a string", { type: value });
+  await sendInvalid("time in seconds", { startTime: 1_800_000_000 });
   await sendInvalid("empty type", { type: "" });
   await sendInvalid("filter for nothing", { endTime: 0 });
   await sendInvalid("limit null", { limit: null });

@@ -143,11 +143,11 @@ def test_refund_request_contains_identifier_type_amount_and_time() -> None:
 
 
 def test_valid_idempotency_key_is_sent_in_quotes_and_an_invalid_one_raises_value_error() -> None:
-    request = _api.reset("i", None, None, "order-17,a;b")
+    request = _api.reset("i", None, _api.OMITTED, "order-17,a;b")
     assert request.key == '"order-17,a;b"'
     for key in ("", " ", 'a"', "a\\", "é", "a\n"):
         with pytest.raises(ValueError, match="idempotency_key must be"):
-            _api.reset("i", None, None, key)
+            _api.reset("i", None, _api.OMITTED, key)
 
 
 @pytest.mark.parametrize(
@@ -481,7 +481,7 @@ def test_log_and_reset_responses_that_lack_a_required_field_cause_a_protocol_err
         make_response({"results": [{"status": 200, "id": "x"}, {"status": 200}]})
     )
     assert (logged, type(other)) == ("x", ProtocolError)
-    reset = _api.reset("i", None, None, None)
+    reset = _api.reset("i", None, _api.OMITTED, None)
     reset.read(make_response({"success": True}))
     with pytest.raises(ProtocolError, match="has no success"):
         reset.read(make_response({}))

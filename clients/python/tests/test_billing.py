@@ -508,7 +508,7 @@ class Customer:
             # would break that rule.
             if step % 4 == 3 and not self.is_strict:
                 await call(client.revoke_grant, id=str(step))
-            await call(client.reset, limit="rate" if self.is_strict or step % 4 else None)
+            await call(client.reset, **({"limit": "rate"} if self.is_strict or step % 4 else {}))
             since_ms = now_ms()
             refund = await call(
                 client.refund, amount={"tokens": 700}, idempotency_key=unique_name()
@@ -631,11 +631,10 @@ def test_billing_statements_match_the_usage_served_to_customers_despite_node_fai
         )
         # The "local" fallback enforces the plan's limits during an outage. Use a plan with high
         # limits, so that the fallback keeps allowing requests.
-        large = "large" if fallback == "local" else None
         with Client(url, timeout_s=30) as billing:
-            billing.change_terms(
-                customer.name, plan, plan=large, billing_period={"anchorTime": end_ms}
-            )
+            billing.change_terms(customer.name, plan, billing_period={"anchorTime": end_ms})
+            if fallback == "local":
+                billing.change_terms(customer.name, plan, plan="large")
         customers.append(customer)
 
     async def run() -> None:

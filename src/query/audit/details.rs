@@ -163,7 +163,7 @@ pub(crate) fn to_str(body: &[u8]) -> io::Result<&str> {
 }
 
 impl Scalar {
-    /// Converts a JSON value: see [`Token::canonicalize`].
+    /// Converts a JSON string, number or boolean into its canonical form. Returns `None` for any other value.
     pub fn parse(json: &str) -> Option<Self> {
         Tokens(json).next()?.canonicalize().map(|json| Self(json.into_owned()))
     }
