@@ -43,6 +43,7 @@ export async function showHistogram(element, log, filter, signal) {
     fill(element, chart.element);
     chart.update([...bars].sort(([one], [other]) => one - other).map(([ms, entries]) => ({ ms, entries })));
   } catch (error) {
-    if (!signal.aborted) fill(element, problemBox(error));
+    // The list already reports a rejected filter.
+    if (!signal.aborted && error.status !== 400) fill(element, problemBox(error));
   }
 }

@@ -382,7 +382,13 @@ export const RULES = [
     400,
     "invalid_field",
   ),
-  rejectionRule(rowName(QUERY, "`startTime` or `endTime` from 10^9 to 10^10"), "time in seconds", [200], 400, "invalid_field"),
+  rejectionRule(
+    rowName(QUERY, "`startTime` or `endTime` from 10^9 to 10^10"),
+    "time in seconds",
+    [200],
+    400,
+    "invalid_field",
+  ),
   rejectionRule(rowName(QUERY, '`type: ""`'), "empty type", [200], 400, "invalid_field"),
   differenceRule(
     rowName(QUERY, "`endTime: 0`"),

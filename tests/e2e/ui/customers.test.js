@@ -170,7 +170,14 @@ test("editing a policy preserves the billing settings of its limits", async () =
   ];
   await waitForRows(page.getByRole("table", { name: "History" }), history, 1);
   await page.getByRole("link", { name: "globex" }).click();
-  await waitForRows(page.getByRole("table", { name: "Timeline" }), [["api", "Terms", "Plan: pro", "–"]], 1);
+  await waitForRows(
+    page.getByRole("table", { name: "Timeline" }),
+    [
+      ["api", "Alert", "“calls” reached 80% of its allowance."],
+      ["api", "Terms", "Plan: pro"],
+    ],
+    1,
+  );
   await page.goBack();
   await waitForRows(page.getByRole("table", { name: "Plans" }), [
     ["free", free, 0],

@@ -196,7 +196,7 @@ test("overriding a limit for one customer, or blocking that customer, affects no
   ]) {
     await press(card.locator("tr", { hasText: term }), "Remove…");
     await press(dialog(page), "Remove");
-    await card.filter({ hasText: result, hasNotText: "is blocked" }).waitFor();
+    await card.filter({ hasText: result, hasNotText: "This customer is blocked" }).waitFor();
   }
   await page.goto(`${endpoint}/ui#/policies`);
   await waitForPolicyRow(page, "api", "RATE_LIMITER", "1 per hour", "–", "0");

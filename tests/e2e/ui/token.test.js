@@ -60,8 +60,9 @@ async function createToken(name, scopes) {
 function recordRequests(page) {
   const requests = [];
   page.on("request", async (request) => {
-    const { authorization, cookie } = await request.allHeaders();
-    requests.push({ url: request.url(), authorization, cookie });
+    // This fails if the test has finished, and has closed the page.
+    const headers = await request.allHeaders().catch(() => undefined);
+    if (headers) requests.push({ url: request.url(), authorization: headers.authorization, cookie: headers.cookie });
   });
   return requests;
 }
