@@ -36,12 +36,12 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|year|disaster)$ ]] ||
+[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|soak|year|disaster)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
-[[ ! $suite =~ ^(helm|volume)$ ]] || need_program release
-# Keep the volume suite's temporary files on disk, because they are too large for /dev/shm.
-[ "$suite" != volume ] || export TMPDIR=${TMPDIR:-/var/tmp}
+[[ ! $suite =~ ^(helm|volume|soak)$ ]] || need_program release
+# Keep these suites' temporary files on disk, because they are too large for /dev/shm.
+[[ ! $suite =~ ^(volume|soak)$ ]] || export TMPDIR=${TMPDIR:-/var/tmp}
 if [ "$suite ${1:-}" = "disaster benchmark" ]; then
   need_program release
   # Keep the nodes' data on disk, because a sync is a large part of a write's latency.
@@ -110,6 +110,10 @@ case $suite in
   volume)
     python_install "$target/volume" tests/e2e/volume/requirements.txt
     PATH=$target/volume/bin:$PATH python3 tests/e2e/volume/three_days.py "$@"
+    ;;
+  soak)
+    python_install "$target/soak" tests/e2e/soak/requirements.txt
+    "$target/soak/bin/python" tests/e2e/soak/soak.py "$@"
     ;;
   bucket)
     conda_install bucket minio-server=2025.01.20.14.49.07 duckdb-{cli,extension-httpfs}=1.5.1 ||

@@ -4,6 +4,7 @@
 #
 #   tests/support/installed.sh DIR create COUNT [OPTION...]   installs COUNT machines; the options go to `init`
 #   tests/support/installed.sh DIR replace ID                 joins a new machine in place of ID, and prints the new id
+#   tests/support/installed.sh DIR add_standby                joins a new machine as a standby, and prints its id
 #   tests/support/installed.sh DIR run ARGUMENT...            runs `tallykeep` as the operator
 #   tests/support/installed.sh DIR leader                     prints the leader's id
 #   tests/support/installed.sh DIR signal ID NAME             sends a signal; after KILL or TERM, waits for the node to exit
@@ -60,14 +61,21 @@ create() {
   run status --wait-ready 60s >/dev/null
 }
 
-replace() {
+# Joins a new machine, and prints its id. $1 is a command from `members join-token`, and the other arguments go to `join`.
+join_machine() {
   local machines=("$dir"/*/endpoint) address token
   local id=$((${#machines[@]} + 1))
-  read -r _ _ address token < <(run members join-token --replace "$1")
-  install_machine "$id" join "$address" "$token" >/dev/null
-  signal "$1" KILL
+  read -r _ _ address token <<<"$1"
+  install_machine "$id" join "$address" "$token" "${@:2}" >/dev/null
   echo "$id"
 }
+
+replace() {
+  join_machine "$(run members join-token --replace "$1")"
+  signal "$1" KILL
+}
+
+add_standby() { join_machine "$(run members join-token)" --standby; }
 
 # Prints the ids of the machines whose nodes are running.
 list_running() {

@@ -47,6 +47,10 @@ class InstalledCluster:
         """Returns the leader's id."""
         return int(self.call("leader"))
 
+    def read_pid(self, id: int) -> int:
+        """Returns the process id of a running node."""
+        return int((self.folder / f"{id}/lib/tallykeep.pid").read_text())
+
     def signal(self, id: int, number: Signals) -> None:
         """Sends a signal to a node. After SIGKILL or SIGTERM, waits for the node to exit."""
         self.call("signal", id, number.name)
@@ -59,6 +63,10 @@ class InstalledCluster:
         """Replaces a machine with a new one at another address."""
         self.ids.append(int(self.call("replace", id)))
         self.ids.remove(id)
+
+    def add_standby(self) -> None:
+        """Joins a new machine as a standby."""
+        self.ids.append(int(self.call("add_standby")))
 
     def call(self, *arguments: object) -> str:
         """Runs a subcommand of installed.sh and returns its output. Raises on failure."""
