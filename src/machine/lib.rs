@@ -116,8 +116,8 @@ struct Registers {
     hash: [u8; 32],
 }
 
-/// The work that clients have caused between two ticks. While there is a backlog, a tick does this work in addition to
-/// its fixed amount. So the backlog shrinks under any load, and a tick is long only if the batches around it are.
+/// The work that clients have caused between two ticks. While there is a backlog, a tick does twice this work in addition
+/// to its fixed amount. So the backlog shrinks under load, and a tick is long only if the batches around it are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Arrivals {
     /// The number of checks, entries and other operations.

@@ -436,9 +436,9 @@ impl Client {
     /// not change.
     ///
     /// `amount` is a number for each limit name, such as `[("tokens", 300)]`, or one number for all limits, of which at most
-    /// one may have metered usage. Unlisted limits
-    /// are not refunded. Metered limits are refunded only if the token has the scope `billing`. `time_ms` is when the
-    /// usage happened, up to 35 days ago. Only the metered limits of the policy are then refunded.
+    /// one may have metered usage. Unlisted limits are not refunded. Metered limits are refunded only if the token has the
+    /// scope `billing`. `time_ms` is when the usage happened, up to 35 days ago. Only the metered limits of the policy are
+    /// then refunded.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]. In an outage, the same applies as to [`Client::charge`].

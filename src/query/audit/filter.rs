@@ -82,8 +82,8 @@ impl Filter {
     /// earlier, when the request is parsed.
     ///
     /// # Errors
-    /// `invalid_field` for a value that no entry can have in its field, an empty or long `contains`, `ignores_case` without
-    /// `contains`, or a range of times that ends before it starts.
+    /// `invalid_field` for an empty `type` or `action`, a network as `ip`, an empty or long `contains`, `ignores_case`
+    /// without `contains`, or a range of times that ends before it starts.
     pub fn validate(&self) -> Result<()> {
         for (field, texts) in &self.texts {
             if let Some(why) = texts.iter().find_map(|text| explain_impossible(*field, text)) {

@@ -61,7 +61,7 @@ def serve_customer(node, name, clock):
     job = account | {"cost": {"tokens": 60}}
     reservation = node.post("/reserve", job)["reservation"]
     node.post(f"/reservations/{reservation}/commit", {"cost": {"tokens": 70}})
-    # Nobody settles these.
+    # These reservations are never settled, so they expire.
     node.post("/reserve", job | {"ttlMs": 1000})
     node.post("/reserve", job | {"ttlMs": 1000, "onExpiry": "charge"})
     node.post("/reserve", checks[0] | {"ttlMs": 1000})

@@ -414,7 +414,7 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> ApplyResult<Outco
     }
     let rule = validate_refund(tx, refund, &unmatched)?;
 
-    // The metered limits come first, and are written last, because they can reject the refund.
+    // The metered limits can reject the refund, so they are evaluated before anything is written.
     let mut metered = BTreeMap::new();
     let mut billed = None;
     if let RefundScope::Billed { type_, at_ms, author } = scope
