@@ -29,9 +29,9 @@ MIB = 1 << 20
 SETTINGS = {
     "TALLYKEEP__RETENTION": "7d",
     "TALLYKEEP__IDEMPOTENCY__RETENTION": "10s",
-    # The default caches would still be filling at the end of the run.
-    "TALLYKEEP__STORAGE__BLOCK_CACHE_BYTES": str(16 * MIB),
-    "TALLYKEEP__STORAGE__WRITE_BUFFER_BYTES": str(8 * MIB),
+    # Larger caches would still be filling after a third of the run.
+    "TALLYKEEP__STORAGE__BLOCK_CACHE_BYTES": str(8 * MIB),
+    "TALLYKEEP__STORAGE__WRITE_BUFFER_BYTES": str(4 * MIB),
     "TALLYKEEP__STORAGE__LIMITER_CACHE_BYTES": str(MIB),
     "TALLYKEEP__SNAPSHOT_LOG_BYTES": str(4 * MIB),
 }
@@ -45,6 +45,13 @@ def read_metrics(node):
     """Returns a node's metrics, by name with labels."""
     lines = re.findall(r"(?m)^(\w\S*) (\S+)$", node.send("GET", "/metrics"))
     return {name: float(value) for name, value in lines}
+
+
+def measure_memory_mib(pid):
+    """Returns the memory that a process has allocated. The pages of its program and libraries are
+    omitted, because the kernel loads and evicts those regardless of what the process retains."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return sum(map(int, re.findall(r"(?m)^(?:RssAnon|VmSwap):\s+(\d+)", status))) / 1024
 
 
 def measure_disk_mib(directory):
@@ -77,15 +84,18 @@ class Soak:
                 raise Failure("no request has succeeded in a whole round")
             self.last_totals[id] = cpu_s, requests
             sample = {
-                MEMORY: metrics["process_resident_memory_bytes"] / MIB,
+                MEMORY: measure_memory_mib(self.cluster.read_pid(id)),
                 DISK: measure_disk_mib(self.cluster.folder / f"{id}/lib/data"),
                 FILES: metrics["process_open_fds"],
                 CPU: 1e6 * (cpu_s - last_cpu_s) / (requests - last_requests),
             }
             self.samples[id].append(sample)
         rows = {name: n for name, n in metrics.items() if name.startswith("tallykeep_state_rows")}
-        figures = ", ".join(f"{name} {value:.0f}" for name, value in sample.items())
-        say(f"{requests} requests; standby: {figures}, rows {sum(rows.values()):.0f}")
+        figures = [
+            " ".join([name, *(f"{samples[-1][name]:.0f}" for samples in self.samples.values())])
+            for name in GROWTH_MAX
+        ]
+        say("; ".join([f"{requests} requests", f"{sum(rows.values()):.0f} rows", *figures]))
 
     def advance_clock(self):
         self.clock.jump(JUMP_S)
