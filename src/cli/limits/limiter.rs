@@ -198,7 +198,7 @@ pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
         [] => format!("refunded {refunded}\n"),
         names => {
             format!(
-                "refunded {refunded}; {names:?} have no count, or are metered and need --type and the scope billing\n"
+                "refunded {refunded}; {names:?} have no count, or are metered and need --type, its policy and the scope billing\n"
             )
         }
     };
