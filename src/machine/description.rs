@@ -142,6 +142,11 @@ impl Command {
 }
 
 impl Batch {
+    /// Returns true if one of the batch's commands is a tick.
+    pub fn contains_tick(&self) -> bool {
+        self.groups.iter().any(|group| group.commands.contains(&Command::Tick))
+    }
+
     /// Returns the keys of the limiter cells that the batch is known to read, sorted and without duplicates.
     pub fn cell_keys(&self) -> Vec<Vec<u8>> {
         let commands = self.groups.iter().flat_map(|group| group.commands.iter());

@@ -36,16 +36,16 @@ pub const SESSION_TTL_MS: u64 = 60 * 60 * 1000;
 /// bulk group, and their outcomes stay until it is applied.
 pub const SESSION_OUTCOMES_MAX: usize = 256;
 /// Maximum number of expired rows of each kind that a tick removes on a cluster without load: limiter windows,
-/// reservations, idempotency keys, individual audit entries, and the terms of a deleted policy. Each kind takes about
-/// 2 ms, during which checks wait.
+/// reservations, idempotency keys and individual audit entries. Each kind takes about 2 ms, during which checks wait. A
+/// tick also removes at most this many terms of a deleted policy.
 pub const TICK_ROWS_MAX: usize = 256;
 /// Maximum number of [tasks](crate::limits::schedule) that a tick runs on a cluster without load. That many statements
-/// take about 2 ms.
-pub const TICK_TASKS_MAX: usize = 24;
+/// take about 3 ms.
+pub const TICK_TASKS_MAX: usize = 40;
 /// Maximum number of rows of each kind that a tick removes in addition, to keep up with the load.
 pub const TICK_CATCH_UP_ROWS_MAX: u64 = 8192;
 /// Maximum number of tasks that a tick runs in addition, to keep up with the load.
-pub const TICK_CATCH_UP_TASKS_MAX: u64 = 4096;
+pub const TICK_CATCH_UP_TASKS_MAX: i64 = 4096;
 /// Maximum number of individual archived entries that one command removes: as many as one group can append.
 pub const EXPIRE_ENTRIES_MAX: u64 = 1024;
 /// Maximum number of audit shards that one tick inspects.

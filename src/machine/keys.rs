@@ -300,6 +300,16 @@ pub fn alarm_range(kind: Alarm, from_ms: u64, to_ms: u64) -> (Vec<u8>, Vec<u8>) 
     (alarm(kind, from_ms, &[]), alarm(kind, to_ms.saturating_add(1), &[]))
 }
 
+/// Returns the key range of the alarms of `kind` from the key `cursor` to `to_ms`, inclusive. An empty cursor is the
+/// beginning.
+///
+/// A cursor is a key rather than a time because many alarms are due together, for example at midnight. Each tick would
+/// otherwise step over all rows that the earlier ticks have deleted.
+pub fn alarm_range_from(kind: Alarm, cursor: &[u8], to_ms: u64) -> (Vec<u8>, Vec<u8>) {
+    let (first, to) = alarm_range(kind, 0, to_ms);
+    (first.max(cursor.to_vec()), to)
+}
+
 /// Returns the alarm key of the shard with the object key `object`.
 pub fn shard_alarm(at_ms: u64, object: &[u8]) -> Vec<u8> {
     let is_usage = object.starts_with(&usage_log::NAMESPACE.0);

@@ -105,8 +105,9 @@ struct Registers {
     sessions: u64,
     /// The number of audit shards ever created, which is the number of the newest shard.
     shards: u64,
-    /// Lower bound for the steady times at which limiter cells are scheduled for expiry, in ms. Ticks scan from here.
-    windows_from_ms: u64,
+    /// Lower bound for the keys of the alarms that expire limiter cells. See [`keys::alarm_range_from`].
+    #[serde(with = "serde_bytes")]
+    window_cursor: Vec<u8>,
     /// The work that has arrived since the last tick, if that tick left a backlog.
     arrivals: Option<Arrivals>,
     /// The state of the erasure of redacted texts from the nodes' files.
@@ -122,9 +123,9 @@ struct Registers {
 struct Arrivals {
     /// The number of checks, entries and other operations.
     operations: u64,
-    /// The number of scheduled tasks. They are counted separately, because few operations cause one, and one costs as
-    /// much as ten checks.
-    tasks: u64,
+    /// The number of scheduled tasks, minus the cancelled ones. They are counted separately, because few operations cause
+    /// one, and one costs as much as ten checks.
+    tasks: i64,
 }
 
 impl Registers {
@@ -154,6 +155,8 @@ struct Transaction<'a> {
     daily_shards: BTreeMap<([u8; 32], u32), ObjectRef>,
     /// Caches the policies that checks have used, by namespace and type.
     policies: RefCell<BTreeMap<NamespaceId, BTreeMap<String, policy::PolicyRecord>>>,
+    /// Caches the hashes of the types whose accounts were read.
+    type_hashes: RefCell<BTreeMap<String, u64>>,
     events: Vec<Event>,
 }
 
@@ -243,6 +246,16 @@ impl Transaction<'_> {
     /// Derives the salt of the entry with this body.
     fn entry_salt(&self, body: &[u8]) -> Salt {
         entry::derive_salt(self.random.last_chunk().expect("more than 16 bytes"), body)
+    }
+
+    /// Returns the key of an identifier's account. Each type is hashed only once in a batch.
+    fn account_key(&self, namespace: NamespaceId, type_: &str, identifier: &str) -> Vec<u8> {
+        let mut hashes = self.type_hashes.borrow_mut();
+        let hash = match hashes.get(type_) {
+            Some(hash) => *hash,
+            None => *hashes.entry(type_.to_owned()).or_insert(keys::type_hash(type_)),
+        };
+        keys::account_key(namespace, hash, identifier)
     }
 
     /// Returns the audit shard for the day of `at_ms` and that day, for the namespace with this key.
@@ -417,6 +430,7 @@ impl Machine {
             random,
             daily_shards: BTreeMap::new(),
             policies: RefCell::default(),
+            type_hashes: RefCell::default(),
             events: Vec::new(),
         };
         (tx, sessions, keys)
@@ -509,7 +523,7 @@ fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> ApplyResult<Outcome> {
     let Arrivals { operations, tasks } = tx.registers.arrivals.take().unwrap_or_default();
     // Ticks may visit a row twice: they expire a reservation and later remove it, and do the same with a period.
     let rows_max = TICK_ROWS_MAX + (2 * operations).min(TICK_CATCH_UP_ROWS_MAX) as usize;
-    let tasks_max = TICK_TASKS_MAX + (2 * tasks).min(TICK_CATCH_UP_TASKS_MAX) as usize;
+    let tasks_max = TICK_TASKS_MAX + (2 * tasks).clamp(0, TICK_CATCH_UP_TASKS_MAX) as usize;
     let mut stats = TickStats::default();
     limiter::expire_cells(tx, rows_max, &mut stats)?;
     reservation::expire_due(tx, rows_max, &mut stats)?;
@@ -528,14 +542,13 @@ fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> ApplyResult<Outcome> {
 /// # Errors
 /// If the view cannot be read.
 pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
-    let first = |kind, from_ms, to_ms| -> io::Result<Option<u64>> {
-        let (from, to) = keys::alarm_range(kind, from_ms, to_ms);
+    let first = |(from, to): (Vec<u8>, Vec<u8>)| -> io::Result<Option<u64>> {
         let rows = view.scan(Table::Alarm, &from, &to, 1)?;
         let at_ms = rows.first().and_then(|(key, _)| keys::split_alarm(key));
         Ok(at_ms.map(|(at_ms, _)| at_ms))
     };
-    let Registers { windows_from_ms, clock, .. } = Registers::load(view)?;
-    let window = first(keys::Alarm::Window, windows_from_ms, until_ms)?;
+    let Registers { window_cursor, clock, .. } = Registers::load(view)?;
+    let window = first(keys::alarm_range_from(keys::Alarm::Window, &window_cursor, until_ms))?;
     // Shard alarms are dates. If an archive is configured, ticks do not handle them.
     let SettingsRecord { settings, awaited, .. } = SettingsRecord::load(view)?;
     let confirmed_ms = clock.to_confirmed_ms(until_ms);
@@ -545,7 +558,7 @@ pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
         if settings.archive.is_some() || !awaited.is_empty() {
             return Ok(None);
         }
-        let oldest_ms = first(kind, 0, confirmed_ms.saturating_sub(kept_ms))?;
+        let oldest_ms = first(keys::alarm_range(kind, 0, confirmed_ms.saturating_sub(kept_ms)))?;
         Ok(oldest_ms.map(|at_ms| when_confirmed(at_ms.saturating_add(kept_ms))))
     };
     let shards = [
@@ -556,14 +569,14 @@ pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     let known = KeyTotals::load(view)?;
     let key = match known.alarms {
         0 => None,
-        _ => first(keys::Alarm::Key, known.from_ms, until_ms)?,
+        _ => first(keys::alarm_range_from(keys::Alarm::Key, &known.cursor, until_ms))?,
     };
     let reserved = reservation::load_totals(view)?;
     let reservations = match reserved.reservations {
         0 => [None, None],
         _ => [
             reservation::next_scan_due_ms(view, &reserved, until_ms)?,
-            first(keys::Alarm::Reservation, reserved.from_ms, until_ms)?,
+            first(keys::alarm_range(keys::Alarm::Reservation, reserved.from_ms, until_ms))?,
         ],
     };
     let deadline =

@@ -35,7 +35,7 @@ use tallykeep_primitives::bounds::FRAME_BYTES_MAX;
 use crate::bounds::GREETING_BYTES_MAX;
 
 /// The version of the protocol. Nodes of different versions reject each other in the handshake.
-const PROTOCOL: u16 = 12;
+const PROTOCOL: u16 = 13;
 
 /// Checks that an address has the form `host:port`. Does not resolve the host.
 ///

@@ -15,7 +15,7 @@ use crate::bounds::FRAME_BYTES_MAX;
 use crate::corruption::Corruption;
 
 /// The format version of data directories and backups as a whole.
-pub const DATA_FORMAT: u32 = 11;
+pub const DATA_FORMAT: u32 = 12;
 /// The version byte of every [`Format`].
 const VERSION: u8 = 1;
 

@@ -20,6 +20,12 @@ const POLL_INTERVAL_MS: u64 = 500;
 /// only the release of expired reservations.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
+/// Between distant nodes, a group contains another tick for each such part of the round trip. A backlog then drains about
+/// as fast as between nearby nodes, and a check waits for only a fraction of its round trip.
+const ROUND_TRIP_PER_TICK: Duration = Duration::from_millis(10);
+/// Maximum number of ticks in a group.
+const GROUP_TICKS_MAX: usize = 16;
+
 /// Maximum interval between ticks, in ms. Regular ticks are needed for two reasons. Idle sessions are removed by ticks,
 /// but do not schedule them. And after a restart of all nodes, the time since the last batch counts as downtime, which
 /// an operator must confirm if it is long.
@@ -67,9 +73,11 @@ pub(super) async fn propose_ticks(node: Node, leader: LeaderQueue) {
         if now_ms >= latest_ms {
             latest_ms = now_ms + TICK_INTERVAL_MS_MAX;
         }
-        match leader.submit(Group::outside_session(vec![Command::Tick])).await {
+        let ticks = 1 + node.round_trip().div_duration_f32(ROUND_TRIP_PER_TICK) as usize;
+        let commands = vec![Command::Tick; ticks.min(GROUP_TICKS_MAX)];
+        match leader.submit(Group::outside_session(commands)).await {
             Ok(GroupOutcome::Done(outcomes)) => {
-                if let Some(Outcome::Ticked(done)) = outcomes.first() {
+                if let Some(Outcome::Ticked(done)) = outcomes.last() {
                     tracing::debug!(?done, "ticked");
                     if !done.more {
                         sleep(TICK_INTERVAL_MIN).await;

@@ -589,7 +589,7 @@ fn values() -> Vec<Seed> {
         ]),
     };
     add("kept", 11, encoded(&stored));
-    let keys = KeyTotals { alarms: 3, from_ms: 1_000, ..KeyTotals::default() };
+    let keys = KeyTotals { alarms: 3, cursor: vec![1; 9], ..KeyTotals::default() };
     add("keys", 12, encoded(&keys));
     add("account", 19, encoded(&Account::default()));
     add("billing", 20, encoded(&BillingRecord::default()));

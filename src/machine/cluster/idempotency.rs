@@ -65,9 +65,9 @@ pub struct KeyTotals {
     pub alarms: u64,
     /// Number of alarm rows ever created, which is the number of the next one.
     pub next_alarm: u64,
-    /// Lower bound for the times at which keys are scheduled for removal, in ms of steady time. Scans start here, so
-    /// that they do not step over deleted rows.
-    pub from_ms: u64,
+    /// Lower bound for the keys of those alarm rows. See [`keys::alarm_range_from`].
+    #[serde(with = "serde_bytes")]
+    pub cursor: Vec<u8>,
     /// Number of outcomes stored for all clients together, by the time at which they are removed.
     pub used: KeyUsage,
 }
@@ -279,10 +279,10 @@ impl KeyStore {
         if totals.alarms == 0 {
             return Ok(false);
         }
-        let (from, to) = keys::alarm_range(Alarm::Key, totals.from_ms, now_ms);
+        let (from, to) = keys::alarm_range_from(Alarm::Key, &totals.cursor, now_ms);
         let mut removed = 0;
         for (alarm, ids) in rows.scan(Table::Alarm, &from, &to, limit)? {
-            let (at_ms, client) = keys::split_idempotency_alarm(&alarm)
+            let (_, client) = keys::split_idempotency_alarm(&alarm)
                 .ok_or_else(|| corrupt("invalid alarm key"))?;
             for id in ids.chunks(16) {
                 // The key may have been used again since.
@@ -292,12 +292,12 @@ impl KeyStore {
                 }
                 removed += 1;
             }
-            rows.delete(Table::Alarm, alarm);
+            rows.delete(Table::Alarm, alarm.clone());
             let mut used = KeyUsage::load(rows, &client)?;
             used.remove_expired(now_ms);
             used.write(rows, &client);
             totals.alarms = totals.alarms.saturating_sub(1);
-            totals.from_ms = at_ms;
+            totals.cursor = alarm;
             if removed >= limit {
                 break;
             }
@@ -305,7 +305,7 @@ impl KeyStore {
         let more = removed >= limit;
         if !more {
             // New alarms are always set for a later time.
-            totals.from_ms = now_ms.saturating_add(1);
+            totals.cursor = to;
         }
         totals.used.remove_expired(now_ms);
         rows.write(Table::Register, keys::KEYS.to_vec(), totals);

@@ -1,8 +1,7 @@
 //! Work on accounts and terms that is due at a date. Ticks run it by the confirmed date, because it cannot be undone if
 //! the clock turns out to be wrong.
 //!
-//! The row [`keys::SCHEDULE`] contains a lower bound for the keys of all tasks. It is a key rather than a time because many
-//! tasks are due together: at the end of a month, each tick would step over all rows that earlier ticks have deleted.
+//! The row [`keys::SCHEDULE`] contains a lower bound for the keys of all tasks. [`keys::alarm_range_from`] explains why.
 
 use std::io;
 
@@ -63,7 +62,11 @@ impl Task {
             tx.rows.put(Table::Register, keys::SCHEDULE.to_vec(), alarm.clone());
         }
         tx.rows.put(Table::Alarm, alarm, value.to_vec());
-        if let Some(arrivals) = &mut tx.registers.arrivals {
+        // A period was counted when it was opened. Counting it again would lengthen the ticks at the end of a month,
+        // when every returning customer closes one.
+        if let Some(arrivals) = &mut tx.registers.arrivals
+            && self != Self::RemovePeriod
+        {
             arrivals.tasks += 1;
         }
         Ok(())
@@ -73,6 +76,9 @@ impl Task {
     pub(super) fn cancel(self, tx: &mut Transaction, at_ms: Option<u64>, row: &[u8]) {
         if let Some(at_ms) = at_ms {
             tx.rows.delete(Table::Alarm, self.alarm_key(at_ms, row));
+            if let Some(arrivals) = &mut tx.registers.arrivals {
+                arrivals.tasks -= 1;
+            }
         }
     }
 }

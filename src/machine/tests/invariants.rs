@@ -28,10 +28,9 @@ pub(super) fn assert_invariants(machine: &Machine, rows: &Memory) {
     assert_eq!(Machine::load(rows).unwrap(), *machine, "the loaded machine must be identical");
     let (limiters, shards) = objects(rows);
     assert_cells(rows, &limiters, machine.steady_ms());
-    let from_ms = machine.registers.windows_from_ms;
     let mut windows = alarms(rows, Alarm::Window).into_iter();
     assert!(
-        windows.all(|key| keys::split_alarm(&key).unwrap().0 >= from_ms),
+        windows.all(|key| key >= machine.registers.window_cursor),
         "the tick's cursor must not be past any window alarm"
     );
     assert_shards(rows, &shards, machine.clock().moves);
@@ -44,6 +43,22 @@ pub(super) fn assert_invariants(machine: &Machine, rows: &Memory) {
     assert_accounts(rows);
     assert_statements(rows);
     assert_tasks(rows);
+}
+
+/// Asserts that the next tick will not step over the alarms that a tick with these `writes` has deleted.
+pub(super) fn assert_cursors_passed_deleted_alarms(machine: &Machine, writes: &[Write]) {
+    let cursors = [
+        (Alarm::Window, &machine.registers.window_cursor),
+        (Alarm::Key, &machine.keys.totals.cursor),
+    ];
+    for (kind, cursor) in cursors {
+        let (from, to) = keys::alarm_range_from(kind, cursor, machine.steady_ms());
+        for write in writes {
+            if let Write::Delete { table: Table::Alarm, key } = write {
+                assert!(*key <= from || *key >= to, "the cursor must pass a deleted alarm");
+            }
+        }
+    }
 }
 
 type Limiters = BTreeMap<Vec<u8>, LimiterSize>;
@@ -276,9 +291,8 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     assert!(named.is_subset(&clients), "each client's row must have an alarm that removes it");
     assert_eq!(machine.keys.totals.used.count_at(now_ms), used, "the total usage of keys is wrong");
     assert!(outcomes <= used, "every stored outcome must count toward the usage");
-    let from_ms = machine.keys.totals.from_ms;
     assert!(
-        found.iter().all(|key| keys::split_alarm(key).unwrap().0 >= from_ms),
+        found.iter().all(|key| *key >= machine.keys.totals.cursor),
         "the tick's cursor must not be past any key alarm"
     );
 }

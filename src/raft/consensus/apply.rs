@@ -173,7 +173,10 @@ impl StateMachine {
                 let timer = metrics().apply_seconds.start_timer();
                 let batch = Batch::decode(&batch.0, self.version_max)?;
                 self.read_ahead.finish_prefetch(&batch)?;
-                let (outcomes, mut effects) = self.machine.apply(&*self.store, &batch)?;
+                let mut apply = || self.machine.apply(&*self.store, &batch);
+                // A tick takes milliseconds, although its entry is tiny.
+                let (outcomes, mut effects) =
+                    if batch.contains_tick() { run_in_place(apply) } else { apply() }?;
                 let events = std::mem::take(&mut effects.events);
                 self.commit(log_id, Some(effects), None)?;
                 self.history.record_batch_time(log_id.index, self.machine.steady_ms());

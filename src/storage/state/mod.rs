@@ -23,6 +23,7 @@ use rocksdb::ReadOptions;
 use tallykeep_machine::{
     CellSnapshot, Effects, Machine, Row, Snapshot, SnapshotSource, Table, View, Write,
 };
+use tallykeep_runtime::background::run_in_place;
 use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::metrics::gauges;
 
@@ -213,7 +214,7 @@ impl StateStorage for StateStore {
             FlushUrgency::Later => {}
             FlushUrgency::Now => self.state.schedule_flush(),
             // The disk does not keep up, so this commit has to wait.
-            FlushUrgency::Overdue => shared.flush()?,
+            FlushUrgency::Overdue => run_in_place(|| shared.flush())?,
         }
         for (table, from, to) in reclaimed {
             self.state.schedule_compaction(table, from, to);

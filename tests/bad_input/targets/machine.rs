@@ -115,4 +115,4 @@ impl Replica {
 
 /// The state machine's global fields in the order in which they are encoded, without the final
 /// state hash.
-type Registers = (u64, Clock, u32, u64, u64, u64, u32, (u64, bool));
+type Registers = (u64, Clock, u32, u64, u64, Vec<u8>, Option<(u64, i64)>, (u64, bool));

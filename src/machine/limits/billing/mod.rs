@@ -253,7 +253,7 @@ impl<'a> LoadedAccount<'a> {
         type_: &str,
         identifier: &'a str,
     ) -> io::Result<Self> {
-        let key = keys::account_key(namespace, keys::type_hash(type_), identifier);
+        let key = tx.account_key(namespace, type_, identifier);
         let stored: Option<Account> = read(&tx.rows, Table::Cell, &key)?;
         let was_stored = stored.is_some();
         let account = stored.unwrap_or_else(|| Account { type_: type_.into(), meters: Vec::new() });

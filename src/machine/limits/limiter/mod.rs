@@ -499,10 +499,8 @@ pub(crate) fn expire_cells(
     stats: &mut TickStats,
 ) -> io::Result<()> {
     let now_ms = tx.steady_ms();
-    let (from, to) = keys::alarm_range(Alarm::Window, tx.registers.windows_from_ms, now_ms);
+    let (from, to) = keys::alarm_range_from(Alarm::Window, &tx.registers.window_cursor, now_ms);
     let due = tx.rows.scan(Table::Alarm, &from, &to, max)?;
-    // New alarms are always set for a later time.
-    tx.registers.windows_from_ms = now_ms.saturating_add(1);
     for (alarm, _) in &due {
         let (_, key) = keys::split_alarm(alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
         let before: Option<Cell> = read(&tx.rows, Table::Cell, key)?;
@@ -530,11 +528,11 @@ pub(crate) fn expire_cells(
         }
     }
     let more = due.len() == max;
-    // If the scan was cut short, the next tick continues where it stopped.
-    if more && let Some((last, _)) = due.last() {
-        let (last_ms, _) = keys::split_alarm(last).ok_or_else(|| corrupt("invalid alarm key"))?;
-        tx.registers.windows_from_ms = last_ms;
-    }
+    tx.registers.window_cursor = match due.last() {
+        Some((last, _)) if more => last.clone(),
+        // New alarms are always set for a later time.
+        _ => to,
+    };
     stats.more |= more;
     Ok(())
 }

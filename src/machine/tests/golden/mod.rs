@@ -33,7 +33,7 @@ use test_each_file::test_each_path;
 
 use self::commands::MachineCommand;
 use self::format::format_outcome;
-use super::invariants::assert_invariants;
+use super::invariants::{assert_cursors_passed_deleted_alarms, assert_invariants};
 use super::memory::Memory;
 use crate::*;
 
@@ -246,6 +246,9 @@ impl Runner {
         self.rows.apply(&effects);
         self.applied.push(batch.clone());
         assert_invariants(&self.machine, &self.rows);
+        if batch.contains_tick() {
+            assert_cursors_passed_deleted_alarms(&self.machine, &effects.writes);
+        }
         let mut output = String::new();
         for outcome in &outcomes {
             self.record_outcome(&mut output, outcome)?;

@@ -96,7 +96,8 @@ impl Runner {
         let key = self.format_key(table, bytes);
         let value = match table {
             Table::Register if key == "keys" => {
-                let KeyTotals { alarms, from_ms, used, .. } = codec::decode(value)?;
+                let KeyTotals { alarms, cursor, used, .. } = codec::decode(value)?;
+                let from_ms = keys::split_alarm(&cursor).map_or(0, |(at_ms, _)| at_ms);
                 format!("alarms={alarms} from={from_ms} {used:?}")
             }
             Table::Register if key.starts_with("keys of ") => {
