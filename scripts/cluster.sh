@@ -109,7 +109,7 @@ spawn() {
     printf '\n[tls.peers]\nca = "%s"\n%s\n\n[tls.clients]\n%s\n\n' "$certs/ca.crt" "$pair" "$pair" |
       cat - "$certs/auth.toml" >>"$config"
   fi
-  # Divide the processors among the nodes. The default assumes that a node has a machine to itself.
+  # Divide the processors among the nodes. If each node had a thread per processor, contention would slow them all down.
   threads=$(($(nproc) / ${#nodes[@]}))
   # Close file descriptor 9, so that the node does not inherit the start lock.
   TOKIO_WORKER_THREADS=${TOKIO_WORKER_THREADS:-$((threads > 0 ? threads : 1))} \

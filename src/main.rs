@@ -4,11 +4,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
-use std::{env, io, thread};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
-use tokio::runtime::{self, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
 use tallykeep::config::{Overrides, Settings};
@@ -177,23 +175,13 @@ fn build_parser() -> clap::Command {
     help::extend(Arguments::command())
 }
 
-/// Builds a runtime with a worker for every second processor, unless `TOKIO_WORKER_THREADS` is set. The remaining
-/// processors sync the log, compact tables and run searches. An idle worker is not free, because each request wakes it.
-fn build_runtime() -> io::Result<Runtime> {
-    let mut builder = runtime::Builder::new_multi_thread();
-    if env::var_os("TOKIO_WORKER_THREADS").is_none() {
-        builder.worker_threads(thread::available_parallelism().map_or(1, usize::from).div_ceil(2));
-    }
-    builder.enable_all().build()
-}
-
 fn main() -> ExitCode {
     if let Some(node) = setup::local_node(Path::new(setup::CONFIG)) {
         cli::LocalNode::set_default(node);
     }
     let arguments = Arguments::from_arg_matches(&build_parser().get_matches());
     let command = arguments.unwrap_or_else(|error| error.exit()).command;
-    let runtime = match build_runtime() {
+    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return report_failure(&error),
     };
