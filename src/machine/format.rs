@@ -40,8 +40,8 @@ pub const SESSION_OUTCOMES_MAX: usize = 256;
 /// tick also removes at most this many terms of a deleted policy.
 pub const TICK_ROWS_MAX: usize = 256;
 /// Maximum number of [tasks](crate::limits::schedule) that a tick runs on a cluster without load. That many statements
-/// take about 3 ms.
-pub const TICK_TASKS_MAX: usize = 40;
+/// take about 5 ms. Smaller ticks slow down a month's end, because each costs about 1 ms in addition.
+pub const TICK_TASKS_MAX: usize = 64;
 /// Maximum number of rows of each kind that a tick removes in addition, to keep up with the load.
 pub const TICK_CATCH_UP_ROWS_MAX: u64 = 8192;
 /// Maximum number of tasks that a tick runs in addition, to keep up with the load.
