@@ -240,11 +240,12 @@ pub struct RaftSettings {
     #[serde_inline_default(50)]
     #[schemars(range(min = 1))]
     pub heartbeat_ms: u64,
-    /// Minimum election timeout, less than `election_max_ms`. A follower starts an election if it gets no heartbeat for
-    /// `election_max_ms`, which is the leader's lease, plus a random time between the two.
+    /// Minimum election timeout, less than `election_max_ms`. A failed election is repeated after a random time between
+    /// the two.
     #[serde_inline_default(250)]
     pub election_min_ms: u64,
-    /// Maximum election timeout. It must be less than the request timeout.
+    /// Maximum election timeout, less than the request timeout. A leader is replaced if a majority has not heard from it
+    /// for this long.
     #[serde_inline_default(450)]
     #[schemars(range(min = 1, max = REQUEST_TIMEOUT.as_millis() as u64 - 1))]
     pub election_max_ms: u64,

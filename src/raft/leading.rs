@@ -50,7 +50,7 @@ impl Inner {
 
     /// Returns the lease duration: how long openraft accepts writes after sending a request that a majority has
     /// acknowledged.
-    fn lease_duration(&self) -> Duration {
+    pub(super) fn lease_duration(&self) -> Duration {
         Duration::from_millis(self.settings.election_max_ms)
     }
 

@@ -25,7 +25,7 @@
 //! | `consensus/read.rs` | | linearizable reads on every node, with a shared read index |
 //! | `consensus/compact.rs` | | log compaction |
 //! | `consensus/handover.rs` | | leadership transfer and shutdown |
-//! | `consensus/failover.rs` | | elections as soon as the leader's process has exited |
+//! | `consensus/failover.rs` | | elections as soon as a majority finds the leader gone |
 //! | `membership/metadata.rs` | | which node a data directory belongs to |
 //! | `membership/join/` | | joining: a new cluster, a restored one, after a restart, after a loss of data |
 //! | `membership/members.rs` | | the current members |

@@ -1,4 +1,4 @@
-//! Fast failover: replaces a leader whose process has exited, without waiting for its lease to expire.
+//! Fast failover: replaces a leader that is gone, without waiting for the election timeout.
 //!
 //! Each follower keeps a call open that the leader completes only when it resigns. If the leader's process exits, its
 //! operating system closes the connection and refuses new ones. So the followers detect the exit within milliseconds.
@@ -11,14 +11,16 @@
 //! still refuses connections. So a refused connection counts only if the leader has replied during its term. Otherwise
 //! the leader resigns (`supervisor/`).
 //!
-//! If a whole machine or its network fails, connections time out instead of being refused, and the followers wait for
-//! the election timeout.
+//! If a whole machine or its network fails, connections time out instead of being refused. The leader then counts as
+//! gone once a majority has not heard from it for the duration of its lease, after which it accepts no writes anyway.
+//! Raft would wait for a random time in addition, to avoid split votes. Here the followers agree on one candidate.
 
 use std::cmp::Reverse;
 use std::io;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{sleep, timeout};
@@ -29,14 +31,14 @@ use crate::calls::{LEADER_GONE, RESIGNED};
 use crate::membership::peers::Status;
 use crate::node::{Inner, Leadership};
 
-/// Initial interval between a follower's checks of whether the leader's process has exited.
+/// Initial interval between a follower's checks of whether the leader is gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum interval between checks of whether the leader's process has exited. The interval grows to this value if the
+/// Maximum interval between checks of whether the leader is gone. The interval grows to this value if the
 /// leader is running but keeps closing the connection, for example because a certificate has expired.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// How long a follower waits for the election of a successor before it checks again.
 const SUCCESSOR_WAIT: Duration = Duration::from_millis(100);
-/// Timeout for the other followers to confirm that the leader has exited. Waiting longer would be no faster than the
+/// Timeout for the other followers to confirm that the leader is gone. Waiting longer would be no faster than the
 /// normal election timeout.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -48,17 +50,34 @@ impl Inner {
         }
     }
 
-    /// Returns this node's status to another follower if this node's connections to the leader are refused. Fails
-    /// otherwise.
+    /// Returns this node's status to another follower if this node too considers the leader gone. Fails otherwise.
     pub(crate) async fn confirm_leader_gone(&self) -> io::Result<Status> {
         let was = self.leadership();
-        match was {
-            Leadership::Remote(leader)
-                if self.has_leader_exited(leader).await && self.leadership() == was =>
-            {
-                Ok(self.status())
-            }
-            _ => Err(io::Error::other("this node does not consider its leader dead")),
+        let is_gone = match was {
+            // A connection to a dead machine would take longer to fail than the lease to expire.
+            Leadership::Remote(leader) => tokio::select! {
+                biased;
+                () = self.wait_for_leader_silence() => true,
+                has_exited = self.has_leader_exited(leader) => has_exited,
+            },
+            _ => false,
+        };
+        if is_gone && self.leadership() == was {
+            return Ok(self.status());
+        }
+        Err(io::Error::other("this node does not consider its leader dead"))
+    }
+
+    /// Returns how much longer the leader may remain silent. That is a whole lease if this node has not heard from it
+    /// since starting or voting.
+    fn remaining_lease(&self) -> Duration {
+        let contact = self.raft.metrics().borrow_watched().last_leader_contact;
+        self.lease_duration().saturating_sub(contact.map(|at| at.elapsed()).unwrap_or_default())
+    }
+
+    async fn wait_for_leader_silence(&self) {
+        while !self.remaining_lease().is_zero() {
+            sleep(self.remaining_lease()).await;
         }
     }
 
@@ -69,13 +88,14 @@ impl Inner {
             && self.peers.refuses_connections(leader).await
     }
 
-    /// Starts an election whenever the leader's process exits. Runs until dropped.
+    /// Starts an election whenever the leader is gone. Runs until dropped.
     pub(crate) async fn replace_dead_leaders(&self) {
         loop {
             let was = self.leadership();
             if let Leadership::Remote(leader) = was {
                 tokio::select! {
                     () = self.campaign_on_leader_exit(leader) => {}
+                    () = self.campaign_on_leader_silence(leader) => {}
                     () = self.wait_for_leader_change(was) => continue,
                 }
             }
@@ -103,6 +123,21 @@ impl Inner {
             }
             sleep(pause).await;
             pause = POLL_INTERVAL_MAX.min(2 * pause);
+        }
+    }
+
+    /// Returns once `leader` has been silent for its lease, and this node has started an election.
+    async fn campaign_on_leader_silence(&self, leader: u64) {
+        loop {
+            self.wait_for_leader_silence().await;
+            let mut pause = POLL_INTERVAL;
+            while self.remaining_lease().is_zero() {
+                if self.try_campaign(leader).await {
+                    return;
+                }
+                sleep(pause).await;
+                pause = POLL_INTERVAL_MAX.min(2 * pause);
+            }
         }
     }
 
@@ -134,7 +169,7 @@ impl Inner {
         if !is_fittest || !members.has_quorum(|node| agreeing.iter().any(|it| it.id == node)) {
             return false;
         }
-        tracing::warn!(leader, "the leader's process has exited: starting an election");
+        tracing::warn!(leader, "a majority has lost the leader: starting an election");
         // openraft ignores this if the vote has changed meanwhile.
         let request = TransferLeaderRequest::new(vote, id, None);
         matches!(self.raft.handle_transfer_leader(request).await, Ok(Ok(())))

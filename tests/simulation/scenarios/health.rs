@@ -326,22 +326,14 @@ pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duratio
 }
 
 /// When the leader's process crashes, its connections close and the followers notice at once. After a power cut, the
-/// followers must wait for a timeout, so the median failover may take up to 1 s. The slowest may take up to 2 s,
-/// because a split vote occasionally requires a second election.
+/// followers wait only for the lease of 450 ms, and not for an election timeout in addition.
 #[test]
-fn leader_is_replaced_within_two_seconds_of_a_crash_or_power_cut() {
+fn leader_is_replaced_at_once_after_a_crash_and_after_its_lease_after_a_power_cut() {
     run_scenario(async |cluster: Cluster| {
-        let mut power_cut_failovers = Vec::new();
-        for _ in 0..21 {
-            let elapsed = measure_failover(&cluster, false).await;
-            assert!(elapsed < Duration::from_millis(150), "{elapsed:?}");
-            power_cut_failovers.push(measure_failover(&cluster, true).await);
+        for (without_power, limit_ms) in [(false, 150), (true, 600)].repeat(21) {
+            let elapsed = measure_failover(&cluster, without_power).await;
+            assert!(elapsed < Duration::from_millis(limit_ms), "{elapsed:?}");
         }
-        power_cut_failovers.sort_unstable();
-        assert!(
-            power_cut_failovers[10] < SECOND && power_cut_failovers[20] < 2 * SECOND,
-            "{power_cut_failovers:?}"
-        );
     });
 }
 
