@@ -201,6 +201,9 @@ pub(super) fn base_options() -> Options {
     options.set_avoid_unnecessary_blocking_io(true);
     // A flush or a compaction syncs its files while it writes them. A sync at the end would delay the log's syncs.
     options.set_bytes_per_sync(1024 * 1024);
+    // The `MANIFEST` records every flush and compaction, and each snapshot and backup copies it. By default, RocksDB
+    // rewrites it only at 1 GiB. It raises this limit by itself if the database has many files.
+    options.set_max_manifest_file_size(256 * 1024);
     // Limits RocksDB's own log files.
     options.set_log_level(LogLevel::Warn);
     options.set_keep_log_file_num(4);

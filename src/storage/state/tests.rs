@@ -124,6 +124,25 @@ fn a_table_file_corrupted_before_a_snapshot_is_rejected_by_sender_and_receiver()
 }
 
 #[test]
+fn manifest_does_not_grow_with_the_number_of_flushes() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let instance = state_dir(dir.path(), 1);
+    let read_current = || fs::read_to_string(instance.join("CURRENT")).unwrap();
+    let first = read_current();
+    let mut index = 0;
+    while read_current() == first {
+        let bytes = fs::metadata(instance.join(first.trim_end())).map_or(0, |file| file.len());
+        assert!(bytes < 1 << 20, "the MANIFEST has {bytes} bytes after {index} flushes");
+        index += 1;
+        commit(&state, index);
+        state.flush().unwrap();
+    }
+    drop(state);
+    assert_eq!(open(dir.path()).position().index, Some(index));
+}
+
+#[test]
 fn a_flipped_bit_in_a_manifest_record_type_is_reported_as_corruption() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
