@@ -20,8 +20,8 @@ const POLL_INTERVAL_MS: u64 = 500;
 /// only the release of expired reservations.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Between distant nodes, a group contains another tick for each such part of the round trip. A backlog then drains about
-/// as fast as between nearby nodes, and a check waits for only a fraction of its round trip.
+/// A group contains one tick, plus one for every multiple of this duration in the round trip between the nodes. With a
+/// single tick per round trip, a backlog would drain slowly between distant nodes.
 const ROUND_TRIP_PER_TICK: Duration = Duration::from_millis(10);
 /// Maximum number of ticks in a group.
 const GROUP_TICKS_MAX: usize = 16;
