@@ -20,8 +20,9 @@ const POLL_INTERVAL_MS: u64 = 500;
 /// only the release of expired reservations.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// A group contains one tick, plus one for every multiple of this duration in the round trip between the nodes. With a
-/// single tick per round trip, a backlog would drain slowly between distant nodes.
+/// While there is a backlog, a group contains one tick, plus one for every multiple of this duration in the round trip
+/// to a majority. With a single tick per round trip, the backlog would drain slowly between distant nodes. A check
+/// waits for the whole group, so the group takes only a fraction of the time that the check needs to commit anyway.
 const ROUND_TRIP_PER_TICK: Duration = Duration::from_millis(10);
 /// Maximum number of ticks in a group.
 const GROUP_TICKS_MAX: usize = 16;
@@ -49,6 +50,7 @@ pub(super) async fn propose_ticks(node: Node, leader: LeaderQueue) {
     // A new cluster has no time yet. If this fails, the node is stopping.
     let _ = node.progress().wait_for(|progress| progress.steady_ms > 0).await;
     let mut latest_ms = node.steady_ms() + TICK_INTERVAL_MS_MAX;
+    let mut ticks = 1;
     loop {
         if !matches!(node.leadership(), Leadership::Local { .. })
             || !file::has_initial_settings(&node)
@@ -73,13 +75,16 @@ pub(super) async fn propose_ticks(node: Node, leader: LeaderQueue) {
         if now_ms >= latest_ms {
             latest_ms = now_ms + TICK_INTERVAL_MS_MAX;
         }
-        let ticks = 1 + node.round_trip().div_duration_f32(ROUND_TRIP_PER_TICK) as usize;
-        let commands = vec![Command::Tick; ticks.min(GROUP_TICKS_MAX)];
-        match leader.submit(Group::outside_session(commands)).await {
+        match leader.submit(Group::outside_session(vec![Command::Tick; ticks])).await {
             Ok(GroupOutcome::Done(outcomes)) => {
                 if let Some(Outcome::Ticked(done)) = outcomes.last() {
                     tracing::debug!(?done, "ticked");
-                    if !done.more {
+                    if done.more {
+                        let extra =
+                            node.majority_round_trip().div_duration_f32(ROUND_TRIP_PER_TICK);
+                        ticks = GROUP_TICKS_MAX.min(1 + extra as usize);
+                    } else {
+                        ticks = 1;
                         sleep(TICK_INTERVAL_MIN).await;
                     }
                 }

@@ -422,6 +422,11 @@ impl Node {
         self.inner.peers.round_trip()
     }
 
+    /// Returns the round-trip time to the nearest majority of the voters, which is what a commit waits for.
+    pub fn majority_round_trip(&self) -> Duration {
+        self.inner.peers.majority_round_trip()
+    }
+
     /// Proposes a batch in `term`. Batches are appended in call order. The returned future yields one outcome per group
     /// once this node has applied the batch.
     ///

@@ -68,6 +68,11 @@ pub fn contended_check(key: u64) -> Check {
     check("contended", key, contended_limit(key), LONG_MS)
 }
 
+/// Returns a check whose count expires after `window_ms`.
+pub fn expiring_check(key: u64, window_ms: u64) -> Check {
+    check("expiring", key, COUNT_LIMIT, window_ms)
+}
+
 pub fn reserved_check(key: u64) -> Check {
     Check { cost: Cost::new(RESERVED_COST), ..check("reserved", key, COUNT_LIMIT, LONG_MS) }
 }

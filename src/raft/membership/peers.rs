@@ -293,6 +293,21 @@ impl Peers {
         responsive.filter_map(|(_, peer)| peer.round_trip).max().unwrap_or_default()
     }
 
+    /// Returns the estimated round-trip time within which a majority of the voters responds, or zero if none does.
+    pub(crate) fn majority_round_trip(&self) -> Duration {
+        let peers = self.peers.lock();
+        let members = self.members.lock();
+        // The only voter that is not a peer is this node.
+        let responds_within = |id, limit| {
+            peers.get(&id).is_none_or(|peer: &Peer| {
+                !peer.is_lost && peer.round_trip.is_some_and(|round_trip| round_trip <= limit)
+            })
+        };
+        let limits = peers.values().filter_map(|peer| peer.round_trip).chain([Duration::ZERO]);
+        let limits = limits.filter(|limit| members.has_quorum(|id| responds_within(id, *limit)));
+        limits.min().unwrap_or_default()
+    }
+
     /// Records the result of a status request that was sent at the monotonic time `sent`.
     fn record_status(&self, peer: u64, result: &io::Result<Status>, sent: Duration) {
         let now = self.clock.monotonic();

@@ -4,6 +4,7 @@
 //!   exactly once.
 //! - With low latency, large batches of audit entries are proposed one at a time, so that a rate limit check can
 //!   overtake the batches that are still queued.
+//! - Several ticks share a proposal only if its commit has to wait for a distant node.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -12,13 +13,15 @@ use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
+use tallykeep_machine::{Operation, next_tick_ms};
+
 use crate::clients::{read_count, send_request};
 use crate::environment::network::Network;
 use crate::environment::world::lock;
 use crate::faults::planted::Planted;
 use crate::history::{Request, Response};
 use crate::invariants::{liveness, once};
-use crate::scenarios::health::{Cluster, run_scenario_with, wait_for_readiness};
+use crate::scenarios::health::{Cluster, run_scenario, run_scenario_with, wait_for_readiness};
 use crate::workload;
 
 /// The round-trip time between nodes. It is large enough to dominate network jitter and disk syncs.
@@ -136,4 +139,52 @@ fn rate_limit_check_is_answered_before_most_audit_batches_that_were_queued_earli
             tokio::join!(join_all((0..12).map(log)), check);
         },
     );
+}
+
+/// Lets thousands of counts expire together. Returns the number of log entries that their removal takes.
+async fn count_entries_to_drain_backlog(cluster: &Cluster) -> u64 {
+    const WINDOW: Duration = Duration::from_secs(10);
+    let process = cluster.leader().process().expect("the node is running");
+    let check = |key, window: Duration| {
+        Operation::Check(workload::expiring_check(key, window.as_millis() as u64))
+    };
+    let batches = (0..32).map(|batch| {
+        let checks = (0..256).map(|number| check(batch * 256 + number, WINDOW));
+        process.proposer.execute_all(None, checks.collect())
+    });
+    assert!(join_all(batches).await.iter().all(Result::is_ok));
+    // The first tick after these checks may do extra work. Cause it now, while it finds none.
+    process.proposer.execute_all(None, vec![check(u64::MAX, WINDOW / 10)]).await.unwrap();
+    sleep(WINDOW / 2).await;
+
+    let node = &process.node;
+    let applied = || node.progress().borrow().applied.expect("an applied entry");
+    let applied_before = applied();
+    sleep(WINDOW).await;
+    assert_eq!(next_tick_ms(node.state(), node.steady_ms()).unwrap(), None, "a backlog remains");
+    applied() - applied_before
+}
+
+#[test]
+fn ticks_are_grouped_only_if_a_commit_waits_for_a_distant_node() {
+    for (distant_followers, expected_entries) in [(0, 32..80), (1, 32..80), (2, 2..16)] {
+        run_scenario(async move |cluster: Cluster| {
+            for host in &*cluster.hosts {
+                wait_for_readiness(host, true).await;
+            }
+            for follower in cluster.followers().take(distant_followers) {
+                cluster.network.set_round_trip(cluster.leader().id, follower.id, ROUND_TRIP);
+            }
+            // The estimate of a round trip rises gradually.
+            let process = cluster.leader().process().expect("the node is running");
+            while distant_followers > 0 && process.node.round_trip() < ROUND_TRIP {
+                sleep(ROUND_TRIP).await;
+            }
+            let entries = count_entries_to_drain_backlog(&cluster).await;
+            assert!(
+                expected_entries.contains(&entries),
+                "{entries} entries with {distant_followers} distant followers"
+            );
+        });
+    }
 }
