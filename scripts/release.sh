@@ -8,7 +8,8 @@
 #
 # Without arguments, it builds both architectures. The programs need only glibc 2.28 or later, and run on any processor of
 # their architecture. This script needs Debian or a derivative on x86-64, and micromamba, mamba or conda to install the
-# compilers. Each architecture takes about 20 minutes on two cores.
+# compilers. Each build takes about 30 minutes on two cores. The program for x86-64 is built twice, because it is optimised
+# with a profile of scripts/train.sh.
 
 source "$(dirname "$0")/lib.sh"
 
@@ -25,7 +26,7 @@ need_rust_std() {
   export PATH=$tools/rust/bin:$PATH RUSTC_BOOTSTRAP=1 CARGO_UNSTABLE_BUILD_STD=std,panic_unwind
 }
 
-# Builds the program for the architecture $1.
+# Builds the program for the architecture $1. $2 contains additional flags for rustc.
 build() (
   export CARGO_BUILD_TARGET=$1-unknown-linux-gnu
   need_cross_tools "$1"
@@ -40,15 +41,46 @@ build() (
   echo 'GROUP(-lgcc_eh -lgcc)' >"$static/libgcc_s.a"
 
   export CC=${cross}gcc CXX=${cross}g++ AR=${cross}ar
-  export RUSTFLAGS="-Clinker=$CC -Lnative=$static"
+  export RUSTFLAGS="-Clinker=$CC -Lnative=$static $2"
   BINDGEN_EXTRA_CLANG_ARGS="--sysroot=$sysroot -idirafter $("$CC" -print-file-name=include)" \
     scripts/cargo.sh build --release --locked --bin tallykeep --bin tallykeep-verify --target-dir "$target/portable"
 )
 
+# Builds an instrumented program for x86-64, runs a load on it, and writes the execution counts to the file $1.
+record_profile() {
+  local counts=$target/portable/counts llvm_version
+  llvm_version=$(rustc --version --verbose | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+  conda_install llvm "llvm-tools=$llvm_version" || fail "cannot install llvm-profdata from conda-forge"
+  # A node ends with `_exit`, which skips the handler that writes the counts. This wrapper writes them first.
+  mkdir -p "$target/portable"
+  cat >"$target/portable/exit.c" <<'END'
+int __llvm_profile_write_file(void);
+void __real__exit(int code);
+
+void __wrap__exit(int code) {
+  __llvm_profile_write_file();
+  __real__exit(code);
+}
+END
+  build x86_64 "-Cprofile-generate=$counts -Clink-arg=$target/portable/exit.c -Clink-arg=-Wl,--wrap=_exit"
+  rm -rf "$counts"
+  TALLYKEEP_BIN=$target/portable/x86_64-unknown-linux-gnu/release/tallykeep scripts/train.sh
+  "$tools/llvm/bin/llvm-profdata" merge --output "$1" "$counts"
+  # Without the nodes' counts, the compiler would optimise the whole server for size, and report nothing.
+  "$tools/llvm/bin/llvm-profdata" show --topn=100 "$1" | grep tallykeep_machine >/dev/null ||
+    fail "the profile lacks the counts of the nodes"
+}
+
 rm -rf "$target/dist" "$target"/debian/*.deb "$target"/package/*-linux.tar.gz
 for arch; do
   step "$arch"
-  build "$arch"
+  flags=
+  # A profile fits only the architecture that it was recorded on, and this machine runs only x86-64 natively.
+  if [ "$arch" = x86_64 ]; then
+    record_profile "$target/portable/x86_64.profdata"
+    flags=-Cprofile-use=$target/portable/x86_64.profdata
+  fi
+  build "$arch" "$flags"
   built=$target/portable/$arch-unknown-linux-gnu/release
   RELEASE_ARCH=$arch TALLYKEEP_BIN=$built/tallykeep TALLYKEEP_VERIFY_BIN=$built/tallykeep-verify scripts/package.sh archive deb
 done

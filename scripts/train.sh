@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+#
+# Runs a typical load on a local cluster, for profile-guided optimisation: TALLYKEEP_BIN=PROGRAM scripts/train.sh
+#
+# scripts/release.sh calls it with an instrumented program. The compiler optimises code for size if this load does not
+# reach it, so the load must include every kind of request that users send at a high rate. The nodes use TLS and tokens,
+# as in production. They need the ports of scripts/cluster.sh.
+
+source "$(dirname "$0")/lib.sh"
+
+need_program release
+TALLYKEEP_DATA=$(mktemp -d)
+export TALLYKEEP_DATA
+trap 'scripts/cluster.sh stop; rm -rf "$TALLYKEEP_DATA"' EXIT
+scripts/cluster.sh start --tls >/dev/null
+
+unset TALLYKEEP_URL
+export TALLYKEEP_CA=$TALLYKEEP_DATA/certs/ca.crt TALLYKEEP_TOKEN_FILE=$TALLYKEEP_DATA/certs/operator.token
+export TALLYKEEP_ENDPOINT=https://127.0.0.1:7001,https://127.0.0.1:7002,https://127.0.0.1:7003
+
+bench() { "$TALLYKEEP_BIN" bench --duration 8s "$@" >/dev/null; }
+
+# Sends the body $2 to the path $1. The remaining arguments are options for curl.
+post() {
+  curl --silent --show-error --fail --noproxy '*' --cacert "$TALLYKEEP_CA" --oauth2-bearer "$(<"$TALLYKEEP_TOKEN_FILE")" \
+    "https://127.0.0.1:$((7001 + RANDOM % 3))$1" --data "$2" "${@:3}" >/dev/null
+}
+
+# Prints a JSON array of 100 items. In the item $1, `%d` stands for the item's number.
+# shellcheck disable=SC2059 # The item is the format.
+repeat() { echo "[$(printf "$1\n" {1..100} | paste -sd,)]"; }
+
+for connections in 1 16 256; do bench --connections $connections; done
+# Most of these checks are denied, and their counts expire.
+bench --distribution zipf --limit 2/1s
+bench --mix check=60,log=38,query=2
+
+"$TALLYKEEP_BIN" policy put plain 1000000/1h >/dev/null
+"$TALLYKEEP_BIN" policy put prepaid tokens=0/month,metered >/dev/null
+for customer in {1..100}; do
+  post /grants '{"type":"prepaid","identifier":"c'"$customer"'","id":"payment","limit":"tokens","amount":1000000000}'
+done
+checks=$(repeat '{"type":"plain","identifier":"c%d"}')
+debits=$(repeat '{"type":"prepaid","identifier":"c%d","cost":{"tokens":7}}')
+entries=$(repeat '{"type":"api","action":"call","userId":"c%d","ip":"192.0.2.7","details":{"path":"/api/content"}}')
+for round in {1..20}; do
+  post /check '{"type":"plain","identifier":"c1"}' --header "Idempotency-Key: check-$round"
+  post /check/batch "{\"checks\":$checks}" --header "Idempotency-Key: batch-$round"
+  # curl sends one request for each number in the fragment.
+  post "/check/batch#[1-100]" "{\"checks\":$checks}"
+  post "/check/batch#[1-100]" "{\"checks\":$debits}"
+  post "/log/batch#[1-30]" "{\"entries\":$entries}"
+done
