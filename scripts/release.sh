@@ -49,6 +49,8 @@ build() (
 # Builds an instrumented program for x86-64, runs a load on it, and writes the execution counts to the file $1.
 record_profile() {
   local counts=$target/portable/counts llvm_version
+  # Report a conflict now, instead of after the first build.
+  ! listens 127.0.0.1:7001 || fail "the load for the profile needs port 7001. If the local cluster runs: scripts/cluster.sh stop"
   llvm_version=$(rustc --version --verbose | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
   conda_install llvm "llvm-tools=$llvm_version" || fail "cannot install llvm-profdata from conda-forge"
   # A node ends with `_exit`, which skips the handler that writes the counts. This wrapper writes them first.

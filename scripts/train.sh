@@ -3,8 +3,8 @@
 # Runs a typical load on a local cluster, for profile-guided optimisation: TALLYKEEP_BIN=PROGRAM scripts/train.sh
 #
 # scripts/release.sh calls it with an instrumented program. The compiler optimises code for size if this load does not
-# reach it, so the load must include every kind of request that users send at a high rate. The nodes use TLS and tokens,
-# as in production. They need the ports of scripts/cluster.sh.
+# reach it, so add any request whose speed matters. The nodes use TLS and tokens, as in production. They need the ports
+# of scripts/cluster.sh.
 
 source "$(dirname "$0")/lib.sh"
 
