@@ -389,7 +389,7 @@ impl TestCluster {
         self.node(id).terminate().await
     }
 
-    /// Suspends a node's process with SIGSTOP.
+    /// Suspends a node's process with SIGSTOP, and waits until it has stopped.
     pub fn pause(&mut self, id: u64) {
         self.node(id).pause();
     }

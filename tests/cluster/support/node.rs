@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+
 use super::wait_until;
 
 /// The built binary.
@@ -104,6 +106,11 @@ impl Node {
 
     pub(super) fn pause(&mut self) {
         self.signal("STOP");
+        // Signals are asynchronous, so the node can still respond until its last thread has stopped.
+        let pid = Pid::from_child(self.child.as_ref().expect("the node runs"));
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        let status = waitid(WaitId::Pid(pid), options).expect("a child can be waited for");
+        assert!(status.is_some_and(|status| status.stopped()), "node {} has exited", self.id);
         self.is_paused = true;
     }
 
