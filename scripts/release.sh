@@ -8,7 +8,7 @@
 #
 # Without arguments, it builds both architectures. The programs need only glibc 2.28 or later, and run on any processor of
 # their architecture. This script needs Debian or a derivative on x86-64, and micromamba, mamba or conda to install the
-# compilers. Each build takes about 30 minutes on two cores. The program for x86-64 is built twice, because it is optimised
+# compilers. Each build takes about 20 minutes on two cores. The program for x86-64 is built twice, because it is optimised
 # with a profile of scripts/train.sh.
 
 source "$(dirname "$0")/lib.sh"
