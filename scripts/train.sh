@@ -62,8 +62,9 @@ for round in {1..20}; do
   post "/log/batch#[1-30]" "{\"entries\":$entries}"
   post "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit#[1-100]" "@$TALLYKEEP_DATA/frame" \
     --header 'Content-Type: application/grpc'
+  reservations=$(reserve "/reserve#[1-50]" "$debit" | paste -sd,)
   # curl sends one request for each value in the braces.
-  post "/reservations/{$(reserve "/reserve#[1-50]" "$debit" | paste -sd,)}/commit" '{"cost":{"tokens":5}}'
+  post "/reservations/{$reservations}/commit" '{"cost":{"tokens":5}}'
   for _ in {1..5}; do
     settlements=$(reserve /reserve/batch "{\"reservations\":$debits}" |
       sed 's/.*/{"reservation":"&","action":"commit","cost":{"tokens":5}}/' | paste -sd,)
