@@ -36,7 +36,7 @@ pub const GROUP_BYTES_MAX: usize = 2 * 1024 * 1024;
 pub const BULK_BYTES_MIN: usize = 16 * 1024;
 /// Maximum total size of the bulk commands in one group. A single command may exceed it.
 pub const BULK_GROUP_BYTES_MAX: usize = 256 * 1024;
-/// The leader admits one bulk group at a time, and one more for each such interval in the round trip to its followers. It
+/// The leader admits one bulk group at a time, and one more for each such interval in the round trip to a majority. It
 /// is about the time that a node needs to apply a full bulk group.
 pub const BULK_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum size of a forwarded group that the leader accepts. The limit is larger than any group that a node sends.

@@ -65,7 +65,8 @@ impl LeaderQueue {
         let is_bulk = bytes > BULK_BYTES_MIN && group.commands.first().is_some_and(super::is_bulk);
         let _permit = match is_bulk {
             true => {
-                let groups = 1 + self.node.round_trip().div_duration_f32(BULK_INTERVAL) as u32;
+                let commit_wait = self.node.majority_round_trip();
+                let groups = 1 + commit_wait.div_duration_f32(BULK_INTERVAL) as u32;
                 self.bulk_permits.acquire_many(u32::from(IN_FLIGHT_MAX).div_ceil(groups)).await.ok()
             }
             false => None,

@@ -110,15 +110,28 @@ fn simulation_detects_planted_bug_that_counts_a_pipelined_check_twice() {
     });
 }
 
+/// Waits until all nodes are ready, and then moves `count` followers away from the leader.
+async fn move_followers_away(cluster: &Cluster, count: usize) {
+    for host in &*cluster.hosts {
+        wait_for_readiness(host, true).await;
+    }
+    for follower in cluster.followers().take(count) {
+        cluster.network.set_round_trip(cluster.leader().id, follower.id, ROUND_TRIP);
+    }
+    // The estimate of a round trip rises gradually.
+    let process = cluster.leader().process().expect("the node is running");
+    while count > 0 && process.node.round_trip() < ROUND_TRIP {
+        sleep(ROUND_TRIP).await;
+    }
+}
+
 #[test]
 fn rate_limit_check_is_answered_before_most_audit_batches_that_were_queued_earlier() {
-    run_scenario_with(
-        Planted::default(),
-        |_| (),
-        async |cluster: Cluster| {
-            for host in &*cluster.hosts {
-                wait_for_readiness(host, true).await;
-            }
+    for distant_followers in [0, 1] {
+        run_scenario(async move |cluster: Cluster| {
+            move_followers_away(&cluster, distant_followers).await;
+            // Applying a batch takes no simulated time. Slow disks let the batches accumulate instead.
+            cluster.hosts.iter().for_each(|host| host.disk.stall(2 * ROUND_TRIP));
             let logged = Cell::new(0);
             let log = async |number: usize| {
                 let process = cluster.hosts[number % 3].process().expect("the node is running");
@@ -130,15 +143,18 @@ fn rate_limit_check_is_answered_before_most_audit_batches_that_were_queued_earli
                 while logged.get() == 0 {
                     sleep(Duration::from_millis(1)).await;
                 }
-                let response =
-                    send_request(&cluster.world, &cluster.hosts[0], 0, Request::Count { key: 0 })
-                        .await;
+                let request = Request::Count { key: 0 };
+                let response = send_request(&cluster.world, cluster.leader(), 0, request).await;
                 assert!(matches!(response, Some(Response::Decided(_))));
-                assert!(logged.get() <= 4, "the check has waited for {} batches", logged.get());
+                assert!(
+                    logged.get() <= 4,
+                    "the check has waited for {} batches with {distant_followers} distant followers",
+                    logged.get()
+                );
             };
             tokio::join!(join_all((0..12).map(log)), check);
-        },
-    );
+        });
+    }
 }
 
 /// Lets thousands of counts expire together. Returns the number of log entries that their removal takes.
@@ -169,17 +185,7 @@ async fn count_entries_to_drain_backlog(cluster: &Cluster) -> u64 {
 fn ticks_are_grouped_only_if_a_commit_waits_for_a_distant_node() {
     for (distant_followers, expected_entries) in [(0, 32..80), (1, 32..80), (2, 2..16)] {
         run_scenario(async move |cluster: Cluster| {
-            for host in &*cluster.hosts {
-                wait_for_readiness(host, true).await;
-            }
-            for follower in cluster.followers().take(distant_followers) {
-                cluster.network.set_round_trip(cluster.leader().id, follower.id, ROUND_TRIP);
-            }
-            // The estimate of a round trip rises gradually.
-            let process = cluster.leader().process().expect("the node is running");
-            while distant_followers > 0 && process.node.round_trip() < ROUND_TRIP {
-                sleep(ROUND_TRIP).await;
-            }
+            move_followers_away(&cluster, distant_followers).await;
             let entries = count_entries_to_drain_backlog(&cluster).await;
             assert!(
                 expected_entries.contains(&entries),
