@@ -2,7 +2,7 @@
 # both files. docs/guide/envoy.md says what to change.
 #
 # A request is counted in all limits, or denied with a 429 and counted in none. The nodes respond within a few
-# milliseconds. After the death of a leader they need about a second, so the timeout is longer than Envoy's 20 ms.
+# milliseconds. After the death of a leader they need up to a second, so the timeout is longer than Envoy's 20 ms.
 
 bootstrap_extensions:
   - name: envoy.bootstrap.internal_listener

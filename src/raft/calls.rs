@@ -49,7 +49,7 @@ tallykeep_peer::calls! {
     /// Returns once the peer is no longer the leader. Followers keep this call open, so that the broken connection
     /// alerts them when the leader's process exits.
     RESIGNED = 19: () => ();
-    /// Returns the peer's status if its connections to the leader are also refused, and fails otherwise.
+    /// Returns the peer's status if it too considers the leader gone, and fails otherwise.
     LEADER_GONE = 20: () => Json<Status>;
 }
 

@@ -4,7 +4,7 @@
 //! operating system closes the connection and refuses new ones. So the followers detect the exit within milliseconds.
 //!
 //! A single node may be mistaken, for example behind a firewall that rejects its connections. So it asks the other
-//! nodes to connect too, and campaigns only if the connections of a majority are refused. This replaces the pre-vote.
+//! nodes to connect too, and campaigns only if a majority finds the leader gone. This replaces the pre-vote.
 //! Only the lease is ignored; all other voting rules apply. Reads do not rely on leases (`read.rs`).
 //!
 //! A majority may be mistaken too, if there is a firewall at the leader. That leader may win the next election while it
@@ -30,6 +30,7 @@ use tallykeep_api_types::Role;
 use crate::calls::{LEADER_GONE, RESIGNED};
 use crate::membership::peers::Status;
 use crate::node::{Inner, Leadership};
+use crate::types::Vote;
 
 /// Initial interval between a follower's checks of whether the leader is gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -117,7 +118,10 @@ impl Inner {
                     sleep(SUCCESSOR_WAIT).await;
                     continue;
                 }
-                if self.has_leader_exited(leader).await && self.try_campaign(leader).await {
+                if self.has_leader_exited(leader).await
+                    && let Some(vote) = self.seek_nomination(leader).await
+                    && self.try_campaign(leader, vote).await
+                {
                     return;
                 }
             }
@@ -132,7 +136,11 @@ impl Inner {
             self.wait_for_leader_silence().await;
             let mut pause = POLL_INTERVAL;
             while self.remaining_lease().is_zero() {
-                if self.try_campaign(leader).await {
+                // The leader may have returned while the other followers were replying.
+                if let Some(vote) = self.seek_nomination(leader).await
+                    && self.remaining_lease().is_zero()
+                    && self.try_campaign(leader, vote).await
+                {
                     return;
                 }
                 sleep(pause).await;
@@ -141,14 +149,14 @@ impl Inner {
         }
     }
 
-    /// Starts an election if a majority confirms that `leader` is gone, and this node has the longest log in that
-    /// majority. Returns true if an election was started.
-    async fn try_campaign(&self, leader: u64) -> bool {
+    /// Asks the other followers whether `leader` is gone. If a majority confirms it, and this node has the longest log in
+    /// that majority, returns the vote that this node had when it asked.
+    async fn seek_nomination(&self, leader: u64) -> Option<Vote> {
         let members = self.members();
         let id = self.settings.id;
         let vote = self.raft.server_metrics().borrow_watched().vote;
         if !self.gate.has_joined() || self.check_data_intact().is_err() || !members.is_voter(id) {
-            return false;
+            return None;
         }
         let others = members.nodes.keys().copied();
         let others =
@@ -166,12 +174,15 @@ impl Inner {
         });
         let fitness = |status: &&Status| (status.last_log, status.can_lead(), Reverse(status.id));
         let is_fittest = agreeing.iter().max_by_key(fitness).is_some_and(|status| status.id == id);
-        if !is_fittest || !members.has_quorum(|node| agreeing.iter().any(|it| it.id == node)) {
-            return false;
-        }
+        let has_majority = members.has_quorum(|node| agreeing.iter().any(|it| it.id == node));
+        (is_fittest && has_majority).then_some(vote)
+    }
+
+    /// Asks Raft to start an election at once, and returns true if it has received the request. Raft ignores the request
+    /// if this node's vote is no longer `vote`.
+    async fn try_campaign(&self, leader: u64, vote: Vote) -> bool {
         tracing::warn!(leader, "a majority has lost the leader: starting an election");
-        // openraft ignores this if the vote has changed meanwhile.
-        let request = TransferLeaderRequest::new(vote, id, None);
+        let request = TransferLeaderRequest::new(vote, self.settings.id, None);
         matches!(self.raft.handle_transfer_leader(request).await, Ok(Ok(())))
     }
 }

@@ -337,6 +337,28 @@ fn leader_is_replaced_at_once_after_a_crash_and_after_its_lease_after_a_power_cu
     });
 }
 
+/// The leader is silent for slightly longer than its lease. It returns while the followers, which are far from each
+/// other, are still asking each other about it. Their replies are outdated on arrival, and must not cause an election.
+#[test]
+fn leader_that_returns_before_the_followers_have_agreed_is_not_replaced() {
+    run_scenario(async |cluster: Cluster| {
+        for host in &*cluster.hosts {
+            wait_for_readiness(host, true).await;
+        }
+        let leader = cluster.leader();
+        let was = leadership(leader);
+        let followers: Vec<_> = cluster.followers().map(|follower| follower.id).collect();
+        cluster.network.set_round_trip(followers[0], followers[1], Duration::from_millis(200));
+        for silence_ms in (450..=560).step_by(10) {
+            followers.iter().for_each(|follower| cluster.network.cut(leader.id, *follower));
+            sleep(Duration::from_millis(silence_ms)).await;
+            followers.iter().for_each(|follower| cluster.network.heal(leader.id, *follower));
+            sleep(2 * SECOND).await;
+            assert_eq!(leadership(leader), was, "after a silence of {silence_ms} ms");
+        }
+    });
+}
+
 /// Regression test for seed 73319. A half-finished membership change still needs a majority of the old voters. If a
 /// retry reported success at that point, the operator might shut down an old voter that is still needed.
 #[test]
