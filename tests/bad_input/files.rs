@@ -140,13 +140,13 @@ fn read_log(dir: &Path, context: &str) -> io::Result<()> {
 }
 
 /// Reads the whole state. If the read succeeds, asserts that the rows match the applied index.
+///
+/// That index may be an earlier one, because a truncated `MANIFEST` is a valid description of an earlier state. Only the
+/// node can detect that loss, by comparing the state with its log (`cluster/resilience/corruption.rs`).
 fn read_state(dir: &Path, context: &str) -> io::Result<()> {
     let state = StateStore::open(&dir.join("state"), OPTIONS)?;
     let position = state.position();
     let mut expected = Vec::new();
-    // The log no longer has the entries up to `PURGED`, so the state must include them or the node
-    // could not recover.
-    assert!(position.index >= Some(PURGED), "{context}: the state lacks purged entries");
     if let Some(index) = position.index {
         assert!(index < ENTRIES, "{context}: {index}");
         expected.push((b"count".to_vec(), index.to_be_bytes().to_vec()));

@@ -106,6 +106,18 @@ pub async fn wait_rebuilt(cluster: &mut TestCluster, node: u64) {
     cluster.wait_ready().await;
 }
 
+/// Sends checks to `node` until it has purged the start of its Raft log.
+async fn write_until_log_is_purged(cluster: &TestCluster, node: u64) {
+    let filler = "filler".repeat(30);
+    while !cluster.api().get(node, "/metrics").await.text().lines().any(|line| {
+        line.strip_prefix("tallykeep_raft_purged_index ").is_some_and(|purged| purged != "0")
+    }) {
+        for _ in 0..100 {
+            assert_eq!(cluster.api().check(node, &filler, 1_000_000, 60_000).await.status, 200);
+        }
+    }
+}
+
 /// One node is wiped and the leader's data is corrupt, which leaves only one healthy node. To
 /// preserve a majority, the corrupt node must keep voting, and may rebuild itself only after the
 /// wiped node has caught up.
@@ -113,15 +125,8 @@ pub async fn wait_rebuilt(cluster: &mut TestCluster, node: u64) {
 async fn wiped_node_gets_a_snapshot_from_another_node_if_the_leader_snapshot_is_corrupt() {
     let mut cluster = start_with_entries(Setup::with("snapshot_log_bytes = 65536")).await;
     let (expected, leader) = (export(&cluster, 1).await, cluster.leader().await);
-    // Write until the Raft log is truncated, so that a wiped node needs a snapshot.
-    let filler = "filler".repeat(30);
-    while !cluster.api().get(leader, "/metrics").await.text().lines().any(|line| {
-        line.strip_prefix("tallykeep_raft_purged_index ").is_some_and(|purged| purged != "0")
-    }) {
-        for _ in 0..100 {
-            assert_eq!(cluster.api().check(leader, &filler, 1_000_000, 60_000).await.status, 200);
-        }
-    }
+    // A wiped node then needs a snapshot.
+    write_until_log_is_purged(&cluster, leader).await;
     let wiped = cluster.follower().await;
     cluster.kill(wiped);
     cluster.wipe(wiped);
@@ -171,6 +176,27 @@ async fn node_rebuilds_itself_after_any_kind_of_file_is_corrupted() {
         assert_eq!(export(&cluster, node).await, expected);
     }
     cluster.assert_equal_state().await;
+}
+
+/// RocksDB may accept a truncated `MANIFEST`, and open an earlier state. The node must then replay its log, or rebuild
+/// itself if the log no longer reaches back that far.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_regains_all_writes_after_the_manifest_of_its_state_is_truncated() {
+    let mut cluster = start_with_entries(Setup::with("snapshot_log_bytes = 65536")).await;
+    let (expected, node) = (export(&cluster, 1).await, cluster.follower().await);
+    write_until_log_is_purged(&cluster, node).await;
+    for kept_percent in [99, 90, 70, 50, 20] {
+        println!("{kept_percent} % of the MANIFEST");
+        cluster.terminate(node).await;
+        let _ = fs::remove_dir_all(cluster.data(node).join("quarantine"));
+        let manifest = find_largest_file(&cluster.data(node).join("state"), "MANIFEST");
+        let manifest = fs::File::options().write(true).open(manifest).unwrap();
+        manifest.set_len(manifest.metadata().unwrap().len() * kept_percent / 100).unwrap();
+        cluster.restart(node);
+        cluster.wait_ready().await;
+        assert_eq!(export(&cluster, node).await, expected);
+        cluster.assert_equal_state().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
