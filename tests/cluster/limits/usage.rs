@@ -279,3 +279,19 @@ async fn usage_log_has_a_retention_setting_separate_from_audit_logs() {
         command("settings set --binding tallykeep.usage --objects-max 1 --yes").await;
     assert!(code != Some(0) && printed.contains("no statement may be rejected"), "{printed}");
 }
+
+#[tokio::test]
+async fn recreated_policy_does_not_report_continuing_usage_as_starting_from_zero() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    let put = "policy put api calls=100/300days,metered";
+    let (_, _, notice) = cluster.command(put).await;
+    assert!(notice.contains("counts from zero"), "{notice}");
+    charge(api, "heidi", 30).await;
+
+    cluster.command_ok("policy delete api --yes").await;
+    let (code, _, notice) = cluster.command(put).await;
+    let check = json!({"type": "api", "identifier": "heidi"}).to_string();
+    assert_eq!(api.post(1, "/check", check).await.json()["remaining"], 69);
+    assert_eq!((code, notice.as_str()), (Some(0), ""));
+}

@@ -119,11 +119,11 @@ pub(crate) async fn put(
     let is_confirmed = query.confirm || query.dry_run;
     let read = |view: &dyn View| {
         let totals = TypeTotals::load(view, target.binding.namespace.id(), &target.type_)?;
-        Ok((target.find(view)?, totals.balances))
+        Ok((target.find(view)?, totals))
     };
-    let (old, balances) = api.cluster.read(read).await?;
+    let (old, TypeTotals { open_periods, balances }) = api.cluster.read(read).await?;
     let stored = match old {
-        None => restarts::first_policy_response(&target.type_, &policy.limits),
+        None => restarts::first_policy_response(&target.type_, &policy.limits, open_periods),
         Some(old) => {
             restarts::check_limits_change(&old.limits, &policy.limits, &balances, is_confirmed)?
         }

@@ -55,10 +55,17 @@ pub(crate) fn describe_stranded_credits(
 }
 
 /// Builds the response for a type's first policy, which lists the limits whose counts start from zero. Metered limits
-/// always do. Other limits inherit the counts of earlier checks with a `config`, unless the type matches a specific
-/// Envoy descriptor value: such descriptors were previously counted under another type.
-pub(crate) fn first_policy_response(type_: &str, limits: &[Limit]) -> StoreResponse {
-    let is_new = |limit: &&Limit| limit.metered || descriptor::constrains_values(type_);
+/// do, unless a deleted policy of the type has left `open_periods`, whose usage may continue. Other limits inherit the
+/// counts of earlier checks with a `config`, unless the type matches a specific Envoy descriptor value: such descriptors
+/// were previously counted under another type.
+pub(crate) fn first_policy_response(
+    type_: &str,
+    limits: &[Limit],
+    open_periods: u64,
+) -> StoreResponse {
+    let is_new = |limit: &&Limit| {
+        if limit.metered { open_periods == 0 } else { descriptor::constrains_values(type_) }
+    };
     StoreResponse {
         success: true,
         from_zero: limits.iter().filter(is_new).map(Limit::to_string).collect(),
@@ -72,9 +79,9 @@ mod tests {
     #[test]
     fn the_response_to_a_new_policy_lists_the_limits_that_do_not_inherit_existing_usage() {
         let limits = ["5/1h", "a=5/1h,metered"].map(|limit| limit.parse().unwrap());
-        assert_eq!(first_policy_response("web/path", &limits).from_zero, ["a=5/1h,metered"]);
+        assert_eq!(first_policy_response("web/path", &limits, 0).from_zero, ["a=5/1h,metered"]);
         assert_eq!(
-            first_policy_response("web/path=a*", &limits).from_zero,
+            first_policy_response("web/path=a*", &limits, 0).from_zero,
             ["5/1h", "a=5/1h,metered"]
         );
     }
