@@ -125,6 +125,7 @@ async fn shortening_the_retention_previews_deletions_and_requires_confirmation()
         "{detail}"
     );
     assert!(detail.contains("Legal holds keep 3 more"), "{detail}");
+    assert!(detail.contains("including those of the admin audit log"), "{detail}");
     let (code, _, stderr) = cluster.command("settings set --retention 30d").await;
     assert!(code == Some(4) && stderr.contains("deletes 12 entries"), "{stderr}");
     for invalid in [

@@ -117,7 +117,9 @@ async fn describe_irreversible_effects(
     let retention = format_ms(after.retention_ms);
     let mut effects = Vec::new();
     if after.retention_ms < before.effective_retention_ms() {
-        effects.push(format!("Audit entries will be deleted when they are {retention} old."));
+        effects.push(format!(
+            "Audit entries, including those of the admin audit log, will be deleted when they are {retention} old."
+        ));
     }
     if before.settings.archive.is_some() && after.archive.is_none() {
         effects.push("Audit entries will be deleted without being archived.".to_owned());
