@@ -5,7 +5,11 @@
 
 use std::slice;
 
-use super::command::{Batch, Charge, Check, Command, Operation};
+use tallykeep_primitives::limit::Limits;
+use tallykeep_primitives::terms::LimitChanges;
+
+use super::cluster::version::SINCE_0_4;
+use super::command::{Batch, Charge, Check, CheckLimits, Command, Operation, Refund, RefundScope};
 use super::keys;
 use super::object::ObjectRef;
 
@@ -42,6 +46,17 @@ enum Target<'a> {
     Other,
 }
 
+/// Returns the first version that supports all fields that are set in the limits of `policies`.
+fn find_limits_version<'a>(policies: impl IntoIterator<Item = &'a Limits>) -> u8 {
+    let mut limits = policies.into_iter().flat_map(|limits| limits.iter());
+    if limits.any(|limit| limit.overage.is_some()) { SINCE_0_4 } else { 1 }
+}
+
+/// Returns the first version that supports all fields that are set in `changes`.
+fn find_changes_version(changes: &LimitChanges) -> u8 {
+    if changes.values().any(|change| change.overage.is_some()) { SINCE_0_4 } else { 1 }
+}
+
 impl Operation {
     fn describe(&self) -> Description<'_> {
         use LowDisk::{Allow, Ration, Reject};
@@ -57,8 +72,16 @@ impl Operation {
             Self::Refund(refund) => (1, Ration, Cell(&refund.object, &refund.identifier)),
             Self::Log(_) => (1, Reject, Entries(1)),
             Self::Import(import) => (1, Reject, Entries(import.entries.len())),
-            Self::SetPolicy(_) | Self::SetPlan(_) | Self::SetDomains(_) => (1, Ration, Other),
-            Self::ChangeGrant(_) | Self::SetTerms(_) => (1, Ration, Other),
+            Self::SetPolicy(set) => (find_limits_version(&set.limits), Ration, Other),
+            Self::SetDomains(set) => {
+                let limits = set.policies.iter().map(|policy| &policy.limits);
+                (find_limits_version(limits), Ration, Other)
+            }
+            Self::SetPlan(set) => {
+                (set.limits.as_ref().map_or(1, find_changes_version), Ration, Other)
+            }
+            Self::SetTerms(set) => (find_changes_version(&set.change.overrides), Ration, Other),
+            Self::ChangeGrant(_) => (1, Ration, Other),
             // An erasure rewrites table files, which could use up the reserve.
             Self::Redact(_) | Self::RedactArchived(..) | Self::Erase => (1, Reject, Other),
             // The nodes retry these automatically.
@@ -77,6 +100,20 @@ impl Operation {
             Self::Archive(_) | Self::RecordHead(_) | Self::RecordHeads { .. } => (1, Allow, Other),
         };
         Description { version, low_disk, target }
+    }
+
+    /// Returns the first version of the Raft log's format that may contain this operation.
+    pub fn min_version(&self) -> u8 {
+        let refunded = match self {
+            Self::Refund(Refund { scope: RefundScope::Charged(limits), .. }) => Some(limits),
+            _ => None,
+        };
+        let limits = self.checks().iter().map(|check| &check.limits).chain(refunded);
+        let inline = limits.filter_map(|limits| match limits {
+            CheckLimits::Own(limits) => Some(limits),
+            CheckLimits::Policy(_) => None,
+        });
+        self.describe().version.max(find_limits_version(inline))
     }
 
     /// Returns the checks that this operation decides.
@@ -102,9 +139,12 @@ impl Command {
             Self::Several { operations, .. } => (1, operations),
             // A node that does not support the new version must stop here.
             Self::Raise { version } => (*version, &[]),
+            Self::Seed(seed) => {
+                let limits = seed.file.policies.iter().flat_map(|policy| &policy.limits);
+                (find_limits_version(limits), &[])
+            }
             Self::OpenSession { .. }
             | Self::Tick
-            | Self::Seed(_)
             | Self::Configure { .. }
             | Self::StartClock { .. } => (1, &[]),
         }
@@ -118,7 +158,7 @@ impl Command {
     /// Returns the first version of the Raft log's format that may contain this command.
     pub fn min_version(&self) -> u8 {
         let (version, operations) = self.version_and_operations();
-        operations.iter().map(|operation| operation.describe().version).fold(version, u8::max)
+        operations.iter().map(Operation::min_version).fold(version, u8::max)
     }
 
     /// Returns what happens to this command while too many nodes have less free disk space than their

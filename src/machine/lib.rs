@@ -52,7 +52,9 @@ pub use cluster::clock::Clock;
 pub use cluster::quota::{NamespaceSize, Quota, Quotas};
 pub use cluster::settings::*;
 pub use cluster::token::{NewToken, StoredToken, Token, TokenId, TokenPurpose};
-pub use cluster::version::{VERSION_MAX, VERSION_MIN, check_state_version, check_version};
+pub use cluster::version::{
+    SINCE_0_4, VERSION_MAX, VERSION_MIN, check_state_version, check_version,
+};
 pub use command::*;
 pub use description::LowDisk;
 pub use limits::domain::{DomainPolicy, SetDomains};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::binary_layout;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Limit, Limits};
@@ -232,10 +233,11 @@ pub struct Decision {
 
 /// The decision of one limit on a check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct LimitDecision {
     /// Whether the limit allows the request. For a soft unmetered limit: whether it would, if it were enforced.
     pub allowed: bool,
-    /// Whether the limit is soft, so that it does not affect the check's decision.
+    /// Whether the limit is soft and has no spending cap, so that it does not affect the check's decision.
     pub is_soft: bool,
     /// Maximum number of requests that the limit allows at once.
     pub limit: u64,
@@ -252,6 +254,21 @@ pub struct LimitDecision {
     pub held: Option<u64>,
     /// Why the request is denied; `None` if it is allowed.
     pub reason: Option<DenialReason>,
+    /// The spending cap, whose rest `remaining` includes. `None` unless a cap applies.
+    pub overage: Option<CappedOverage>,
+}
+
+binary_layout!(LimitDecision {
+    allowed, is_soft, limit, remaining, reset_ms, retry_ms, balance, held + overage, reason,
+});
+
+/// A spending cap and its use in the current period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CappedOverage {
+    /// The most overage that is admitted.
+    pub cap: u64,
+    /// The billed overage. It exceeds the cap after a large charge or commit, or if the cap was lowered.
+    pub used: u64,
 }
 
 impl LimitDecision {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub enum DenialReason {
     /// The identifier is blocked.
     Blocked,
-    /// The allowance and the credits of a metered limit do not cover the cost.
+    /// The allowance, the credits and any spending cap of a metered limit do not cover the cost.
     InsufficientCredits,
     /// An unmetered limit has no room for the cost.
     RateLimited,

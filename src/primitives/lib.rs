@@ -16,6 +16,7 @@ pub mod descriptor;
 pub mod duration;
 pub mod error;
 pub mod integrity;
+pub mod layout;
 pub mod limit;
 mod named_enum;
 pub mod present;

@@ -18,14 +18,14 @@ use crate::bounds::{
     REQUESTS_MAX,
 };
 use crate::calendar::{Period, TimeZone};
-use crate::{duration, time};
+use crate::{binary_layout, duration, time};
 
 /// A rate limit: the number of requests that are admitted per window.
 ///
 /// As text, it is `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`: `100/60s`, or `api=100/60s,token-bucket,burst=20`. A
 /// window can be a calendar period: `1000/day,timezone=Europe/Berlin`. A concurrency limit has no window:
 /// `10,concurrency`. A metered limit for billing: `calls=1000/month,anchor=31,metered,alert=80%`. A limit
-/// that never denies: `100/60s,soft`.
+/// that never denies: `100/60s,soft`. A spending cap: `calls=1000/month,metered,soft,overage=500`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", remote = "Self")]
 #[schemars(rename = "Limit", example = Self::new(100, 60_000))]
@@ -83,11 +83,22 @@ pub struct Limit {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "Vec<Requests>", length(max = ALERTS_MAX))]
     pub alert_remaining: BTreeSet<u64>,
-    /// Whether the limit never denies. A soft `metered` limit bills overage. Any other soft limit is a trial, which
-    /// reports the requests that it would deny.
+    /// Whether the limit admits requests beyond `requests`. A soft `metered` limit bills overage. Any other soft limit is
+    /// a trial, which reports the requests that it would deny.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub soft: bool,
+    /// The spending cap of a `metered` limit: the most overage that is admitted in each period. It has no effect unless
+    /// the limit is `soft`.
+    #[serde(default, deserialize_with = "Requests::deserialize_opt")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Requests>")]
+    pub overage: Option<u64>,
 }
+
+binary_layout!(Limit {
+    requests, window_ms, period, time_zone, algorithm, burst + overage, name,
+    anchor_day, anchor_time, metered, alert_percents, alert_remaining, soft,
+});
 
 pub(crate) type Burst = Integer<1, REQUESTS_MAX>;
 pub(crate) type Percent = Integer<1, { ALERT_PERCENT_MAX as u64 }>;
@@ -114,46 +125,6 @@ pub fn validate_anchor_time(anchor_ms: Option<u64>) -> Result<(), String> {
     match anchor_ms.is_none_or(|anchor_ms| anchor_ms % 1000 == 0) {
         true => Ok(()),
         false => Err("anchorTime: expected a whole second, in ms since the Unix epoch".to_owned()),
-    }
-}
-
-// bincode cannot skip fields, as the derived implementations do for JSON. So the log and the store get a tuple.
-impl Serialize for Limit {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() {
-            return Self::serialize(self, serializer);
-        }
-        let Self { requests, window_ms, period, time_zone, algorithm, burst, name, .. } = self;
-        let alerts = (&self.alert_percents, &self.alert_remaining);
-        let billing = (self.anchor_day, self.anchor_time, self.metered, alerts, self.soft);
-        (requests, window_ms, period, time_zone, algorithm, burst, name, billing)
-            .serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for Limit {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if deserializer.is_human_readable() {
-            return Self::deserialize(deserializer);
-        }
-        let (requests, window_ms, period, time_zone, algorithm, burst, name, billing) =
-            Deserialize::deserialize(deserializer)?;
-        let (anchor_day, anchor_time, metered, (alert_percents, alert_remaining), soft) = billing;
-        Ok(Self {
-            requests,
-            window_ms,
-            period,
-            time_zone,
-            algorithm,
-            burst,
-            name,
-            anchor_day,
-            anchor_time,
-            metered,
-            alert_percents,
-            alert_remaining,
-            soft,
-        })
     }
 }
 
@@ -225,10 +196,11 @@ impl Limit {
             alert_percents: Vec::new(),
             alert_remaining: BTreeSet::new(),
             soft: false,
+            overage: None,
         }
     }
 
-    /// Checks the anchor, `metered` and the alerts.
+    /// Checks the anchor, `metered`, the cap and the alerts.
     fn validate_billing_fields(&self) -> Result<(), String> {
         let Self { window_ms, period, anchor_day, metered, alert_percents: alerts, .. } = self;
         let amounts = &self.alert_remaining;
@@ -249,6 +221,8 @@ impl Limit {
             "metered: only allowed with a period, or a fixed window of at least 1s".to_owned()
         } else if *metered && self.name.is_none() {
             "metered: the limit needs a name".to_owned()
+        } else if !metered && self.overage.is_some() {
+            "overage: only allowed with metered".to_owned()
         } else if !metered && (!alerts.is_empty() || !amounts.is_empty()) {
             "alertPercents, alertRemaining: only allowed with metered".to_owned()
         } else if self.requests == 0 && !alerts.is_empty() {
@@ -327,6 +301,21 @@ impl Limit {
         }
     }
 
+    /// Returns the spending cap, if it has an effect. A cap alone never permits overage.
+    pub fn overage_cap(&self) -> Option<u64> {
+        self.overage.filter(|_| self.soft && self.metered)
+    }
+
+    /// Returns the rest of the spending cap in a period with this `overage`, or 0 if no cap applies.
+    pub fn unused_cap(&self, overage: u64) -> u64 {
+        self.overage_cap().map_or(0, |cap| cap.saturating_sub(overage))
+    }
+
+    /// Returns true if the limit can deny a request, because it is hard or has a spending cap.
+    pub fn is_enforced(&self) -> bool {
+        !self.soft || self.overage_cap().is_some()
+    }
+
     /// Returns true if a check with this cost could ever be admitted. A cost of 1 is always valid: a limit of 0 denies
     /// the check, but that is not an error. So is any cost of a soft limit, or of a metered one, which credits may cover.
     pub fn can_admit(&self, cost: u64) -> bool {
@@ -370,6 +359,9 @@ impl fmt::Display for Limit {
         if self.soft {
             formatter.write_str(",soft")?;
         }
+        if let Some(cap) = self.overage {
+            write!(formatter, ",overage={cap}")?;
+        }
         burst.map_or(Ok(()), |burst| write!(formatter, ",burst={burst}"))
     }
 }
@@ -412,6 +404,9 @@ impl FromStr for Limit {
             } else if let Some(amount) = part.strip_prefix("alert-remaining=") {
                 let amount = amount.parse::<Requests>();
                 limit.alert_remaining.insert(amount.map_err(|why| format!("{part}: {why}"))?.get());
+            } else if let Some(cap) = part.strip_prefix("overage=") {
+                let cap = cap.parse::<Requests>().map_err(|why| format!("overage: {why}"))?;
+                limit.overage = Some(cap.get());
             } else if part == "soft" {
                 limit.soft = true;
             } else if part == "metered" {
@@ -422,7 +417,7 @@ impl FromStr for Limit {
                 let unknown = || {
                     format!(
                         "{part:?}: expected burst=N, timezone=ZONE, anchor=DAY|TIME, soft, metered, alert=N%, \
-                         alert-remaining=N, or one of {names}"
+                         alert-remaining=N, overage=N, or one of {names}"
                     )
                 };
                 limit.algorithm = found.ok_or_else(unknown)?;
@@ -552,6 +547,17 @@ impl Limits {
         }
         Ok(Self(limits))
     }
+
+    /// Deserializes the `config` of a check, for `#[serde(default, deserialize_with)]`. It is never metered, so `overage`
+    /// is an unknown field, which a request of the Durable Objects guide may contain.
+    ///
+    /// # Errors
+    /// If the value is null, or not valid limits.
+    pub fn deserialize_config<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Self>, D::Error> {
+        deserializer.deserialize_any(OneOrSeveral { is_config: true }).map(Some)
+    }
 }
 
 impl From<Limit> for Limits {
@@ -581,7 +587,7 @@ impl fmt::Display for Limits {
 impl<'de> Deserialize<'de> for Limits {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         match deserializer.is_human_readable() {
-            true => deserializer.deserialize_any(OneOrSeveral),
+            true => deserializer.deserialize_any(OneOrSeveral { is_config: false }),
             false => match Stored::deserialize(deserializer)? {
                 Stored::Plain(requests, window_ms) => Ok(Limit::new(requests, window_ms).into()),
                 Stored::Others(limits) => Ok(Self(limits.into_owned())),
@@ -590,7 +596,9 @@ impl<'de> Deserialize<'de> for Limits {
     }
 }
 
-struct OneOrSeveral;
+struct OneOrSeveral {
+    is_config: bool,
+}
 
 impl<'de> Visitor<'de> for OneOrSeveral {
     type Value = Limits;
@@ -599,14 +607,20 @@ impl<'de> Visitor<'de> for OneOrSeveral {
         write!(formatter, "a limit, or an array of 1 to {CHECK_LIMITS_MAX} limits")
     }
 
+    fn visit_unit<E: Error>(self) -> Result<Limits, E> {
+        Err(E::custom("must not be null: give a limit, or an array of limits"))
+    }
+
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Limits, A::Error> {
-        let limit = LimitFields::read(map)?;
+        let limit = LimitFields::read(map, self.is_config)?;
         Limits::new(vec![limit]).map_err(A::Error::custom)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Limits, A::Error> {
         let mut limits = Vec::new();
-        while let Some(LimitObject(limit)) = items.next_element()? {
+        while let Some(limit) =
+            items.next_element_seed(LimitObject { is_config: self.is_config })?
+        {
             if limits.len() == CHECK_LIMITS_MAX {
                 return Err(A::Error::invalid_length(CHECK_LIMITS_MAX + 1, &self));
             }
@@ -620,6 +634,8 @@ impl<'de> Visitor<'de> for OneOrSeveral {
 /// misspelling of a known field is rejected, because it would silently change the limit.
 struct LimitFields<A> {
     map: A,
+    /// See [`Limits::deserialize_config`].
+    is_config: bool,
     /// The first unknown field, or a misspelt one.
     unknown: Option<String>,
     /// The field `window`, which `RATE_LIMITS` in the Durable Objects guide uses instead of `windowMs`.
@@ -641,8 +657,8 @@ impl<'de, A: MapAccess<'de>> LimitFields<A> {
         "soft",
     ];
 
-    fn read(map: A) -> Result<Limit, A::Error> {
-        let mut members = Self { map, unknown: None, window: None };
+    fn read(map: A, is_config: bool) -> Result<Limit, A::Error> {
+        let mut members = Self { map, is_config, unknown: None, window: None };
         let mut limit = Limit::deserialize(MapAccessDeserializer::new(&mut members))?;
         if let Some(window) = members.window
             && limit.window_ms == 0
@@ -657,7 +673,7 @@ impl<'de, A: MapAccess<'de>> LimitFields<A> {
         };
         let known = Self::OPTIONAL.join(", ");
         Err(A::Error::custom(format!(
-            "unknown field {unknown:?}: a limit has requests, windowMs, {known}"
+            "unknown field {unknown:?}: a limit has requests, windowMs, {known}, and in a policy overage"
         )))
     }
 
@@ -688,8 +704,15 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for LimitFields<A> {
                 Some(_) => self.window = Some(self.map.next_value()?),
             }
         };
-        let value = seed.deserialize(key.as_str().into_deserializer()).map(Some);
-        if !["requests", "windowMs"].iter().chain(&Self::OPTIONAL).any(|field| *field == key) {
+        let is_known = match key.as_str() {
+            "requests" | "windowMs" => true,
+            "overage" => !self.is_config,
+            key => Self::OPTIONAL.contains(&key),
+        };
+        // The derived deserializer skips the value of a field without a name.
+        let field = if is_known { key.as_str() } else { "" };
+        let value = seed.deserialize(field.into_deserializer()).map(Some);
+        if !is_known {
             let key: String = key.chars().take(LIMIT_NAME_BYTES_MAX).collect();
             if self.unknown.is_none() || Self::is_misspelt(&key) {
                 self.unknown = Some(key);
@@ -704,25 +727,27 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for LimitFields<A> {
 }
 
 /// A limit that must be a JSON object. The derived deserializer would also accept an array of field values.
-struct LimitObject(Limit);
+struct LimitObject {
+    is_config: bool,
+}
 
-impl<'de> Deserialize<'de> for LimitObject {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Object;
+impl<'de> DeserializeSeed<'de> for LimitObject {
+    type Value = Limit;
 
-        impl<'de> Visitor<'de> for Object {
-            type Value = LimitObject;
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Limit, D::Error> {
+        deserializer.deserialize_map(self)
+    }
+}
 
-            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str("a limit")
-            }
+impl<'de> Visitor<'de> for LimitObject {
+    type Value = Limit;
 
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<LimitObject, A::Error> {
-                LimitFields::read(map).map(LimitObject)
-            }
-        }
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a limit")
+    }
 
-        deserializer.deserialize_map(Object)
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Limit, A::Error> {
+        LimitFields::read(map, self.is_config)
     }
 }
 
@@ -805,6 +830,8 @@ mod tests {
             ("a=1/month,alert=80%", "only allowed with metered"),
             ("a=0/month,metered,alert=80%", "allowance of 0"),
             ("a=1/month,alert-remaining=0", "only allowed with metered"),
+            ("a=1/month,soft,overage=5", "only allowed with metered"),
+            ("a=1/month,metered,soft,overage=-1", "overage: expected an integer"),
             ("a=1/month,metered,alert=80", "such as 80%"),
             ("a=1/month,metered,alert=90%,alert=80%", "ascending"),
         ] {
@@ -819,6 +846,8 @@ mod tests {
             "1/year,anchor=2027-01-15T10:30:07Z",
             "a=9/month,anchor=31,metered,alert=80%,alert=100%",
             "a=1/2s,metered",
+            "a=1/2s,metered,overage=0",
+            "a=9/month,metered,soft,overage=5000",
             "a=0/month,metered,alert-remaining=0,alert-remaining=500,soft",
         ] {
             let limits = Limits::from(text.parse::<Limit>().unwrap());
@@ -894,6 +923,17 @@ mod tests {
             let error = read(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn a_config_of_the_guide_may_contain_fields_that_resemble_the_cap_but_a_policy_may_not() {
+        for field in [r#""overage":5"#, r#""overage":"deny""#, r#""average":5"#] {
+            let text = format!(r#"{{"requests":1,"windowMs":5,{field}}}"#);
+            let config = Limits::deserialize_config(&mut serde_json::Deserializer::from_str(&text));
+            assert_eq!(config.unwrap(), Some(Limit::new(1, 5).into()));
+        }
+        let policy = serde_json::from_str::<Limits>(r#"{"requests":1,"windowMs":5,"overage":5}"#);
+        assert!(policy.unwrap_err().to_string().contains("only allowed with metered"));
     }
 
     #[test]

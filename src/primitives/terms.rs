@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Deserializer, Error};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::{Value, json};
 
+use crate::binary_layout;
 use crate::bounded::{Name, Requests, TimeMs};
-use crate::bounds::ALERTS_MAX;
+use crate::bounds::{ALERTS_MAX, REQUESTS_MAX};
 use crate::calendar::{BillingPeriod, TimeZone};
 use crate::limit::{Algorithm, Burst, Limit, Percent};
 use crate::present::{not_empty, not_null};
@@ -20,8 +21,8 @@ pub type LimitChanges = BTreeMap<String, LimitChange>;
 
 /// What a plan or an override changes in one limit. Null and omitted fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase", default)]
-#[schemars(deny_unknown_fields, example = json!({"requests": 600}))]
+#[serde(rename_all = "camelCase", default, remote = "Self")]
+#[schemars(rename = "LimitChange", deny_unknown_fields, example = json!({"requests": 600}))]
 pub struct LimitChange {
     /// The number of requests that are admitted per window, or the allowance of a metered limit.
     #[serde(deserialize_with = "Requests::deserialize_opt")]
@@ -31,8 +32,11 @@ pub struct LimitChange {
     #[serde(deserialize_with = "Burst::deserialize_opt")]
     #[schemars(with = "Option<Burst>")]
     pub burst: Option<u64>,
-    /// Whether the limit counts without denying.
+    /// Whether the limit admits requests beyond `requests`.
     pub soft: Option<bool>,
+    /// The spending cap of a metered limit, or `"unlimited"` to remove the cap that it would inherit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overage: Option<OverageCap>,
     /// Replaces the `alertPercents` of a metered limit.
     #[serde(deserialize_with = "Percent::deserialize_opt_list")]
     #[schemars(with = "Option<Vec<Percent>>", length(max = ALERTS_MAX))]
@@ -47,11 +51,54 @@ pub struct LimitChange {
     pub expires_time: Option<u64>,
 }
 
+binary_layout!(LimitChange {
+    requests, burst, soft + overage, alert_percents, alert_remaining, expires_time,
+});
+
+/// The value that a plan or an override gives to [`Limit::overage`]. In JSON and in text, `None` is `unlimited`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, description = "", schema_with = "overage_cap_schema")]
+pub struct OverageCap(pub Option<u64>);
+
+const UNLIMITED: &str = "unlimited";
+
+fn overage_cap_schema(generator: &mut SchemaGenerator) -> Schema {
+    let unlimited = json!({"type": "string", "const": UNLIMITED});
+    json_schema!({"anyOf": [Requests::json_schema(generator), unlimited]})
+}
+
+impl Serialize for OverageCap {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            None if serializer.is_human_readable() => UNLIMITED.serialize(serializer),
+            cap => cap.serialize(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for OverageCap {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if !deserializer.is_human_readable() {
+            return Option::deserialize(deserializer).map(Self);
+        }
+        let value = Value::deserialize(deserializer)?;
+        if value == UNLIMITED {
+            return Ok(Self(None));
+        }
+        Requests::deserialize_opt(value).map(Self).map_err(|_| {
+            D::Error::custom(format!(
+                "expected an integer from 0 to {REQUESTS_MAX}, or {UNLIMITED:?}"
+            ))
+        })
+    }
+}
+
 impl LimitChange {
     fn set_fields(&self, limit: &mut Limit) {
         limit.requests = self.requests.unwrap_or(limit.requests);
         limit.burst = self.burst.or(limit.burst);
         limit.soft = self.soft.unwrap_or(limit.soft);
+        limit.overage = self.overage.map_or(limit.overage, |OverageCap(cap)| cap);
         if let Some(percents) = &self.alert_percents {
             limit.alert_percents.clone_from(percents);
         }
@@ -70,6 +117,7 @@ impl LimitChange {
         }
         if !limit.metered {
             limit.alert_remaining.clear();
+            limit.overage = None;
         }
     }
 
@@ -96,8 +144,8 @@ impl LimitChange {
         let expected = || {
             format!(
                 "{text:?}: expected a limit's name and its changes, without a window, such as minute=600. A change is an \
-                 amount, soft, hard, burst=N, alert=N%, alert-remaining=N or no-alerts. A limit without a name is called \
-                 by its window, as in 1h=20"
+                 amount, soft, hard, overage=N, overage=unlimited, burst=N, alert=N%, alert-remaining=N or no-alerts. A \
+                 limit without a name is called by its window, as in 1h=20"
             )
         };
         let parse_amount = |text: &str| text.parse().map(Requests::get).map_err(|_| expected());
@@ -106,6 +154,10 @@ impl LimitChange {
         for part in parts.split(',') {
             match part.split_once('=') {
                 Some(("burst", burst)) => change.burst = Some(parse_amount(burst)?),
+                Some(("overage", UNLIMITED)) => change.overage = Some(OverageCap(None)),
+                Some(("overage", cap)) => {
+                    change.overage = Some(OverageCap(Some(parse_amount(cap)?)))
+                }
                 Some(("alert", share)) => {
                     let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
                     change
@@ -121,10 +173,12 @@ impl LimitChange {
                     change.alert_percents.get_or_insert_default();
                     change.alert_remaining.get_or_insert_default();
                 }
-                // Otherwise `10,000` would be the amount 0.
-                _ if change.requests.is_some() && parse_amount(part).is_ok() => {
+                // Otherwise `10,000` and `overage=5,000` would set the amount to 0.
+                _ if (change.requests.is_some() || change.overage.is_some())
+                    && parse_amount(part).is_ok() =>
+                {
                     return Err(format!(
-                        "{text:?}: expected one amount, without thousands separators"
+                        "{text:?}: expected one amount, at the beginning, and no thousands separators"
                     ));
                 }
                 _ => change.requests = Some(parse_amount(part)?),
@@ -140,6 +194,10 @@ impl fmt::Display for LimitChange {
         let Self { alert_percents: percents, alert_remaining: amounts, .. } = self;
         let mut parts = Vec::from_iter(self.requests.map(|requests| requests.to_string()));
         parts.extend(self.soft.map(|soft| if soft { "soft" } else { "hard" }.to_owned()));
+        parts.extend(self.overage.map(|OverageCap(cap)| match cap {
+            Some(cap) => format!("overage={cap}"),
+            None => format!("overage={UNLIMITED}"),
+        }));
         parts.extend(self.burst.map(|burst| format!("burst={burst}")));
         if percents.as_ref().is_some_and(Vec::is_empty)
             || amounts.as_ref().is_some_and(BTreeSet::is_empty)
@@ -265,7 +323,7 @@ pub struct TermsChange {
 }
 
 /// Removes the empty default from the schema of a field that must not be empty.
-fn remove_default(schema: &mut schemars::Schema) {
+fn remove_default(schema: &mut Schema) {
     schema.remove("default");
 }
 
@@ -385,9 +443,14 @@ mod tests {
 
     #[test]
     fn a_limit_override_round_trips_through_text() {
-        for text in
-            ["a=5", "1h=soft", "a=0,hard,burst=3,alert=80%,alert-remaining=0", "a=no-alerts"]
-        {
+        for text in [
+            "a=5",
+            "1h=soft",
+            "a=0,hard,burst=3,alert=80%,alert-remaining=0",
+            "a=no-alerts",
+            "a=5,soft,overage=0",
+            "a=overage=unlimited",
+        ] {
             let (key, change) = LimitChange::parse(text).unwrap();
             assert_eq!(format!("{key}={change}"), text);
         }
@@ -410,6 +473,7 @@ mod tests {
             ("b=1", r#"it has ["1m", "a"]"#),
             ("1m=burst=2", "only allowed with token-bucket"),
             ("1m=alert-remaining=0", "only allowed with metered"),
+            ("1m=overage=5", "only allowed with metered"),
             ("a=0,alert=50%", "allowance of 0"),
         ] {
             assert!(validate(text).unwrap_err().contains(part), "{text}");
@@ -418,6 +482,8 @@ mod tests {
 
     #[test]
     fn an_amount_with_a_thousands_separator_is_rejected() {
-        assert!(LimitChange::parse("tokens=10,000").unwrap_err().contains("one amount"));
+        for text in ["tokens=10,000", "tokens=overage=5,000"] {
+            assert!(LimitChange::parse(text).unwrap_err().contains("one amount"), "{text}");
+        }
     }
 }

@@ -26,6 +26,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
 const NOT_AGREED: &str = "the nodes have not agreed on their bindings yet";
+pub(super) const POLICIES_TOO_NEW: &str = "the policies in this node's file need a newer command version than the \
+    cluster has: start and upgrade all nodes, and remove version_max";
 
 /// The cluster settings that this node's configuration files specify.
 #[derive(Clone, Debug, Default)]
@@ -56,12 +58,19 @@ impl NodeFile {
         (record.with_seed(&seed) != record).then(|| Command::Seed(Box::new(seed)))
     }
 
+    /// Returns an error message if the cluster cannot apply this node's settings until it switches to a newer version.
+    pub(super) fn version_conflict(&self, node: &Node) -> Option<String> {
+        let needed = self.seed_command(node)?.min_version();
+        (needed > node.progress().borrow().version).then(|| POLICIES_TOO_NEW.to_owned())
+    }
+
     /// Returns a warning for each configured setting or binding that differs from the cluster's. Adds another warning
     /// if audit entries cannot expire yet, because some nodes have not submitted their settings.
     pub(super) fn warnings(&self, node: &Node) -> io::Result<Vec<String>> {
         let record = SettingsRecord::load(node.state())?;
         let mut warnings = self.setting_mismatches(&record);
         warnings.extend(self.binding_warnings(&record));
+        warnings.extend(self.version_conflict(node));
         let why = match record.is_initializing() {
             true => "have not started in this cluster",
             false => {
@@ -179,6 +188,12 @@ pub(super) async fn sync_settings(proposer: Proposer) {
         if file.seed_command(node).is_some() {
             if let Err(error) = proposer.seed_settings().await {
                 tracing::debug!(%error, "the cluster does not have this node's settings yet");
+                if let Some(conflict) = file.version_conflict(node)
+                    && !logged.contains(&conflict)
+                {
+                    tracing::warn!("{conflict}");
+                    logged.push(conflict);
+                }
             }
             continue;
         }

@@ -20,7 +20,7 @@ use tallykeep_raft::{Leadership, Node};
 
 use super::callers::{Callers, queue_timeout_error};
 use super::calls::FORWARD;
-use super::file::NodeFile;
+use super::file::{NodeFile, POLICIES_TOO_NEW};
 use super::leader::{LeaderQueue, SubmitError};
 use super::top_k::TopK;
 
@@ -193,7 +193,9 @@ impl Forwarder {
             // clients.
             let seed = self.file.seed_command(&self.node);
             let version = self.node.progress().borrow().version;
-            seed.iter().try_for_each(|seed| super::check_version(seed.min_version(), version))?;
+            if seed.as_ref().is_some_and(|seed| seed.min_version() > version) {
+                return Err(Error::new(Code::NotYetSupported, POLICIES_TOO_NEW));
+            }
             let commands = seed.into_iter().chain([open.clone()]);
             // A second session is harmless, so an unknown outcome is treated like a rejection.
             let group = Group::outside_session(commands.collect());

@@ -190,7 +190,9 @@ impl Proposer {
             return Ok(());
         }
         let record = SettingsRecord::load(self.node.state()).map_err(Error::read_failed)?;
-        self.file.binding_conflict(&record).map_or(Ok(()), |why| Err(Error::unavailable(why)))
+        let Some(conflict) = self.file.binding_conflict(&record) else { return Ok(()) };
+        // The bindings are submitted together with the policies, so they wait for the same version.
+        Err(Error::unavailable(self.file.version_conflict(&self.node).unwrap_or(conflict)))
     }
 
     /// Returns the start of the counted period, in ms since the Unix epoch, and the limiters with the most denials on
@@ -217,7 +219,10 @@ impl Proposer {
     /// Checks that the cluster has enabled the command format `version`. If all nodes support that version but the
     /// leader has not enabled it yet, waits for the leader. This happens in a new cluster, and at the end of an
     /// upgrade.
-    async fn require_version(&self, version: u8) -> Result<()> {
+    ///
+    /// # Errors
+    /// `NotYetSupported` if the cluster has not switched to `version`.
+    pub async fn require_version(&self, version: u8) -> Result<()> {
         let mut progress = self.node.progress();
         if progress.borrow().version < version && self.node.common_version_max() >= Some(version) {
             let raised = progress.wait_for(|progress| progress.version >= version);

@@ -225,6 +225,7 @@ fn limit_changes() -> BoxedStrategy<LimitChanges> {
             requests,
             burst,
             soft,
+            overage: None,
             alert_percents,
             alert_remaining,
             expires_time,

@@ -45,7 +45,7 @@ use tallykeep_storage::{FileEntry, Manifest};
 use tallykeep_tlog::Frontier;
 
 use super::corpus;
-use super::targets::{TARGETS, Verdict};
+use super::targets::{TARGETS, Verdict, find_decoder};
 
 /// A seed input for fuzzing: the fuzz target's name, the corpus file's name, and the file's
 /// contents.
@@ -112,14 +112,22 @@ fn write_samples() {
 }
 
 #[test]
-fn messages_and_stored_values_of_every_release_can_be_decoded() {
+fn released_messages_keep_their_encoding_and_released_values_can_be_decoded() {
     let paths = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path().join(SAMPLES));
     let text: String =
         paths.filter(|path| path.exists()).map(|path| fs::read_to_string(path).unwrap()).collect();
     assert!(!text.is_empty(), "no samples were found");
+    // These replies are JSON, which may gain optional fields.
+    let json_kinds = [calls::STATUS.kind() | 0x80, calls::LEADER_GONE.kind() | 0x80];
     for line in text.lines() {
         let words: Vec<_> = line.split(' ').collect();
-        assert!(is_accepted(words[0], &hex::decode(words[2]).unwrap()), "{line}");
+        let bytes = hex::decode(words[2]).unwrap();
+        let advice = "see \"Change a format\" in CONTRIBUTING.md";
+        assert!(is_accepted(words[0], &bytes), "{advice}: {line}");
+        if words[0] == "peer_message" && !json_kinds.contains(&bytes[0]) {
+            let recode = find_decoder(bytes[0]).unwrap();
+            assert_eq!(recode(&bytes[1..]).unwrap(), bytes[1..], "{advice}: {line}");
+        }
     }
 }
 
@@ -329,6 +337,7 @@ fn messages() -> Vec<Seed> {
         reaches: [1, 3].into(),
         members: members(),
         reported_addresses: members(),
+        release: None,
         version_max: 3,
         join: JoinReport {
             folder: 0xa5,
@@ -463,6 +472,7 @@ fn outcomes() -> Vec<Outcome> {
     let limit_decision = LimitDecision {
         balance: Some(3),
         held: Some(1),
+        overage: None,
         reason: None,
         allowed: true,
         is_soft: false,

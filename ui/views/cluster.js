@@ -79,6 +79,7 @@ function nodeCard(node, report) {
       ["Lag", node.standby ? formatStandbyLag(node.lagMs) : formatEntryLag(lag)],
       ["Log / applied", isLost ? NONE : `${formatCount(node.lastLog)} / ${formatCount(node.applied)}`],
       ["Disk", DISK[node.disk] ?? NONE],
+      ["Release", node.release ?? NONE],
       ["Voter", node.voter ? "yes" : node.standby ? "never (standby)" : "no"],
       ["HTTP address", isOwn ? h("bdi", {}, node.http) : h("a", { href: pageUrl(node) }, node.http)],
       ["Peer address", h("bdi", {}, node.peer)],

@@ -12,8 +12,8 @@ use crate::Finding;
     "membership": {"term": 1, "index": 1, "committed": true},
     "nodes": [{"id": 1, "voter": true, "standby": false, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101", "role": "leader",
         "lastLog": 42, "applied": 42, "ready": true, "disk": "ample", "diskHangs": false, "reaches": [],
-        "versionMax": 1, "starts": 3, "committed": 42, "lagMs": null}],
-    "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "release": "0.1.0", "certificates": [],
+        "release": "0.4.0", "versionMax": 1, "starts": 3, "committed": 42, "lagMs": null}],
+    "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "release": "0.4.0", "certificates": [],
     "findings": []}))]
 pub struct Cluster {
     /// The cluster's Raft status: leader, term and members.
@@ -128,6 +128,8 @@ pub struct Node {
     pub disk_hangs: Option<bool>,
     /// The ids of the other nodes that respond to this node, and that could vote for it.
     pub reaches: Option<Vec<u64>>,
+    /// The version of tallykeep that the node runs.
+    pub release: Option<String>,
     /// The newest command format version that the node supports.
     pub version_max: Option<u8>,
     /// The number of times the node has started, as known to the responding node.

@@ -26,7 +26,7 @@ pub struct Check {
     /// The type of the limiter.
     pub r#type: Option<Name>,
     /// One or more limits: a check is counted in all of them, or in none. By default the policy of the `type` applies.
-    #[serde(default, deserialize_with = "not_null")]
+    #[serde(default, deserialize_with = "Limits::deserialize_config")]
     #[schemars(with = "Limits")]
     pub config: Option<Limits>,
     /// The number of requests that the check counts as; 1 by default. A JSON object specifies a cost for each limit
@@ -106,13 +106,15 @@ impl Decision {
         }
     }
 
-    /// Removes what is meant only for the application, and not for its end users: reasons, holds and other limits.
+    /// Removes what is meant only for the application, and not for its end users: reasons, holds, caps and other limits.
     pub fn remove_private_fields(&mut self) {
         self.limits.truncate(self.public_limits().len());
         self.limit_decision.reason = None;
         for limit in &mut self.limits {
             limit.limit_decision.reason = None;
             limit.held = None;
+            limit.overage_cap = None;
+            limit.overage = None;
         }
     }
 }
@@ -183,6 +185,7 @@ pub struct LimitDecision {
 
 /// The decision of one of several limits on a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct NamedLimitDecision {
     /// The limit's name; null if it has none.
     pub name: Option<String>,
@@ -194,15 +197,21 @@ pub struct NamedLimitDecision {
     /// The cost that open reservations hold, which `remaining` excludes. Present only for a metered limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held: Option<u64>,
+    /// The spending cap, whose rest `remaining` includes. Present only if a cap applies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overage_cap: Option<u64>,
+    /// The overage that is billed in the current period. Present only with `overageCap`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overage: Option<u64>,
     /// Whether the limit took no part in the decision, because the request skips it or the identifier is blocked. Such
     /// limits are listed last.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub skipped: bool,
-    /// Whether the limit is soft. It then always allows the request.
+    /// Whether the limit is soft and has no spending cap. It then always allows the request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub soft: bool,
     /// Whether the limit is soft and unmetered, and would otherwise deny the request.
-    #[serde(rename = "wouldDeny", skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub would_deny: bool,
 }
 
@@ -529,6 +538,12 @@ pub struct LimitCount {
     /// The cost that open reservations hold, which `count` includes. Present only for a metered limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<u64>,
+    /// The spending cap, whose rest `remaining` includes. Present only if a cap applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overage_cap: Option<u64>,
+    /// The overage that is billed in the current period. Present only with `overageCap`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overage: Option<u64>,
 }
 
 /// The denials of one identifier that the nodes remember.

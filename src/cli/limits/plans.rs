@@ -30,8 +30,9 @@ enum Command {
         plan: PlanArgs,
         /// How the plan changes the policy's limits, such as `tokens=10000,soft minute=600`.
         ///
-        /// A change is LIMIT=VALUE[,VALUE...]. A value is an amount, `soft`, `hard`, `burst=N`, `alert=N%`,
-        /// `alert-remaining=N` or `no-alerts`. A limit without a name is called by its window, as in `1h=20`.
+        /// A change is LIMIT=VALUE[,VALUE...]. A value is an amount, `soft`, `hard`, `overage=N`, `overage=unlimited`,
+        /// `burst=N`, `alert=N%`, `alert-remaining=N` or `no-alerts`. A limit without a name is called by
+        /// its window, as in `1h=20`.
         #[arg(value_name = "CHANGE", value_parser = LimitChange::parse)]
         changes: Vec<(String, LimitChange)>,
         /// Confirm that a plan that identifiers have no longer changes one of their limits.

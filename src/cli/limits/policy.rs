@@ -70,7 +70,7 @@ enum Command {
         ///
         /// `,soft` makes a limit count without denying. `,metered` bills a named limit. A metered limit can log an alert when
         /// usage reaches a share of its allowance (`,alert=80%`), or when allowance plus credits fall to an amount
-        /// (`,alert-remaining=N`).
+        /// (`,alert-remaining=N`). `,overage=N` caps the overage of a soft metered limit in each period.
         #[arg(value_name = "LIMIT", required = true, num_args = 1..=CHECK_LIMITS_MAX)]
         limits: Vec<Limit>,
         /// Change the policy only if it has this revision. Use 0 to require that it does not exist yet.

@@ -107,6 +107,8 @@ mod tests {
             limit,
             limit_decision,
             held: None,
+            overage_cap: None,
+            overage: None,
             skipped: false,
             soft: name == Some("trial"),
             would_deny: false,

@@ -18,9 +18,12 @@ use crate::{Transaction, keys};
 
 /// The version of the Raft log's format with which a new cluster starts.
 pub const VERSION_MIN: u8 = 1;
-/// The newest version of the Raft log's format that this build supports. It has the same commands as [`VERSION_MIN`],
-/// and exists so that every cluster and every test goes through an upgrade.
-pub const VERSION_MAX: u8 = 2;
+/// The version of everything that release 0.4 adds. Release 0.3 supports the versions 1 and 2, which are equivalent.
+///
+/// All code that exists only for 0.3 mentions this name. "Change a format" in `CONTRIBUTING.md` says when to delete it.
+pub const SINCE_0_4: u8 = 3;
+/// The newest version of the Raft log's format that this build supports.
+pub const VERSION_MAX: u8 = SINCE_0_4;
 
 /// Reads the newest format version that the Raft log may use.
 pub(crate) fn load(view: &dyn View) -> io::Result<u8> {

@@ -286,6 +286,7 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
         "a=0/day,metered,alert-remaining=0,alert-remaining=3",
         "a=3/day,metered,alert=50%,alert-remaining=1",
         "a=3/day,metered,soft",
+        "a=1/day,metered,soft,overage=2",
         "a=3/week,metered",
         "a=3/25ms",
         "b=2/day,metered",
@@ -307,8 +308,18 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
         let type_ = BILLED.into();
         Operation::SetPolicy(SetPolicy { namespace: space, type_, limits, revision: None, confirm })
     });
-    let changes =
-        || changes(&["a=0", "a=6", "a=soft", "a=2,hard,alert-remaining=2", "b=1", "rate=1"]);
+    let changes = || {
+        changes(&[
+            "a=0",
+            "a=6",
+            "a=soft",
+            "a=overage=3",
+            "a=overage=unlimited",
+            "a=2,hard,alert-remaining=2",
+            "b=1",
+            "rate=1",
+        ])
+    };
     let plan = (0..2u8, prop::option::weighted(0.8, changes())).prop_map(move |(plan, limits)| {
         Operation::SetPlan(SetPlan {
             namespace: space,

@@ -74,6 +74,57 @@ fn cost_is_billed_to_allowance_then_credits_then_overage() {
 }
 
 #[test]
+fn customer_whose_jobs_keep_their_estimates_can_spend_the_whole_cap_and_no_more() {
+    run_cases(5000, (customer_scenario(), 0..20u64), |((allowance, _, steps), cap)| {
+        let mut customer = Customer::new(allowance, true).with_cap(cap);
+        let read_overage = |customer: &Customer| {
+            customer.read_totals().values().map(|paid| paid.overage).sum::<u64>()
+        };
+        for step in steps {
+            match step {
+                Step::Check { .. }
+                | Step::Reserve { .. }
+                | Step::Grant { .. }
+                | Step::Refund { .. } => {
+                    customer.perform(&step, None);
+                }
+                Step::Commit { cost, .. } => {
+                    let cost = customer.jobs.last().map_or(0, |job| job.estimate.min(cost));
+                    customer.perform(&Step::Commit { back: 0, cost }, None);
+                }
+                _ => {}
+            }
+            prop_assert!(read_overage(&customer) <= cap, "{:?}", step);
+        }
+
+        // Spend everything that the open jobs leave, and then finish them.
+        for cost in [256, 128, 64, 32, 16, 8, 4, 2, 1] {
+            customer.perform(&Step::Check { cost }, None);
+        }
+        while let Some(job) = customer.jobs.pop() {
+            customer.commit(job, Some(job.estimate), None);
+        }
+        prop_assert_eq!((read_overage(&customer), customer.count_credits()), (cap, 0));
+        Ok(customer.server.operations)
+    });
+}
+
+#[test]
+fn cap_on_a_hard_limit_and_cap_of_zero_both_bill_like_a_hard_limit() {
+    run_cases(5000, customer_scenario(), |(allowance, is_soft, steps)| {
+        let mut hard = Customer::new(allowance, false);
+        let mut capped = Customer::new(allowance, is_soft).with_cap(if is_soft { 0 } else { 9 });
+        for step in &steps {
+            hard.perform(step, None);
+            capped.perform(step, None);
+            prop_assert_eq!(capped.read_totals(), hard.read_totals(), "{:?}", step);
+            prop_assert_eq!(&capped.logged, &hard.logged, "{:?}", step);
+        }
+        Ok(hard.server.operations + capped.server.operations)
+    });
+}
+
+#[test]
 fn reservations_and_direct_charges_of_equal_cost_produce_the_same_bill() {
     // Keep these times short, because `OnExpiry::Charge` bills the estimate five minutes after the expiry.
     let times_ms = (0..100_000u64, 0..100_000u64);
@@ -513,6 +564,15 @@ impl Customer {
             closed,
             logged,
         }
+    }
+
+    /// Adds a spending cap to the policy's metered limit.
+    fn with_cap(mut self, cap: u64) -> Self {
+        let policy = limits::policy::find(&self.server.rows, namespace().id(), TYPE).unwrap();
+        let mut limits = Vec::from(policy.unwrap().limits);
+        limits[0].overage = Some(cap);
+        self.server.set_policy(Some(Limits::new(limits).unwrap()));
+        self
     }
 
     /// Adds a grant for each pair of amount and duration in ms.

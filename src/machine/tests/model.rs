@@ -156,6 +156,7 @@ impl History {
             retry_ms,
             balance: None,
             held: None,
+            overage: None,
             reason: (!allowed).then_some(DenialReason::RateLimited),
         }
     }
@@ -616,6 +617,7 @@ impl Model {
             retry_ms,
             balance: None,
             held: None,
+            overage: None,
             reason: (limit == 0).then_some(DenialReason::Blocked),
         };
         if is_blocked && count != CountMode::Charged {

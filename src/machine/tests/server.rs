@@ -78,6 +78,8 @@ pub(super) struct Server {
     pub(super) now_ms: u64,
     /// The number of operations that clients have sent. Ticks are not included.
     pub(super) operations: u64,
+    /// The batches that have been applied.
+    pub(super) applied: Vec<Batch>,
     session: u64,
     sequence: u64,
     /// The keys of the entries that [`Self::read_new_usage`] has returned.
@@ -88,9 +90,9 @@ impl Server {
     pub(super) fn new(start_ms: u64) -> Self {
         let rows = Memory::default();
         let machine = Machine::load(&rows).unwrap();
-        let (now_ms, operations, session, sequence, seen_entries) = Default::default();
+        let (now_ms, operations, applied, session, sequence, seen_entries) = Default::default();
         let mut server =
-            Self { machine, rows, now_ms, operations, session, sequence, seen_entries };
+            Self { machine, rows, now_ms, operations, applied, session, sequence, seen_entries };
         server.wait_until(start_ms);
         server
     }
@@ -168,6 +170,7 @@ impl Server {
         let batch = Batch { at_ms: self.now_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
         let (mut outcomes, effects) = self.machine.apply(&self.rows, &batch).unwrap();
         self.rows.apply(&effects);
+        self.applied.push(batch);
         let GroupOutcome::Done(mut outcomes) = outcomes.remove(0) else { panic!("no outcome") };
         outcomes.pop().unwrap()
     }

@@ -78,6 +78,10 @@ pub struct Status {
     pub members: BTreeMap<u64, NodeAddress>,
     /// The addresses that other nodes have reported to the node.
     pub reported_addresses: BTreeMap<u64, NodeAddress>,
+    /// The version of tallykeep that the node runs.
+    // SINCE_0_4: The field is optional only because 0.3.0 does not send it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub release: Option<String>,
     /// The newest command version that the node supports.
     pub version_max: u8,
     /// The ids of the `members` that are standbys.
@@ -95,6 +99,12 @@ pub struct Status {
 }
 
 impl Status {
+    /// Returns the version of tallykeep that the node runs.
+    pub(crate) fn release(&self) -> &str {
+        // SINCE_0_4: Every later release names itself.
+        self.release.as_deref().unwrap_or("0.3.0")
+    }
+
     /// Whether this node is fit to lead: its disk has enough space.
     pub(crate) fn can_lead(&self) -> bool {
         self.disk.has_enough_space()
@@ -509,6 +519,7 @@ pub(crate) mod tests {
             reaches: BTreeSet::new(),
             members: BTreeMap::new(),
             reported_addresses: BTreeMap::new(),
+            release: None,
             version_max: tallykeep_machine::VERSION_MIN,
             standbys: BTreeSet::new(),
             standby_lags_ms: BTreeMap::new(),

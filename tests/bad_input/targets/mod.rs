@@ -24,6 +24,7 @@ use tallykeep_primitives::error::Error;
 use tallykeep_query::Filter;
 
 pub use machine::assert_deterministic;
+pub use peers::find_decoder;
 
 /// Whether a decoder accepted an input. A corpus needs inputs of both kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

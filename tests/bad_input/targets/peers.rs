@@ -13,6 +13,15 @@ const REPLY: u8 = 0x80;
 /// instead of a request. Kind 0 is the handshake.
 pub fn message(input: &[u8]) -> Verdict {
     let Some((kind, payload)) = input.split_first() else { return Verdict::Rejected };
+    let Some(decoder) = find_decoder(*kind) else { return Verdict::Rejected };
+    assert_stable_encoding(payload, decoder, is_invalid_data)
+}
+
+/// Decodes a payload, and encodes it again.
+type Decoder = fn(&[u8]) -> std::io::Result<Vec<u8>>;
+
+/// Returns the decoder for the first byte of a message.
+pub fn find_decoder(kind: u8) -> Option<Decoder> {
     let (kind, is_reply) = (kind & !REPLY, kind & REPLY != 0);
     let services = [
         tallykeep_raft::calls::DECODERS,
@@ -20,13 +29,11 @@ pub fn message(input: &[u8]) -> Verdict {
         tallykeep_cosign::calls::DECODERS,
         tallykeep_http::calls::DECODERS,
     ];
-    let decoder: fn(&[u8]) -> _ =
-        match (services.into_iter().flatten().find(|call| call.kind == kind), is_reply) {
-            (Some(call), false) => call.request,
-            (Some(call), true) => call.reply,
-            (None, false) if kind == 0 => |bytes| Hello::FORMAT.recode(bytes),
-            (None, true) if kind == 0 => |bytes| WELCOME.recode(bytes),
-            (None, _) => return Verdict::Rejected,
-        };
-    assert_stable_encoding(payload, decoder, is_invalid_data)
+    match (services.into_iter().flatten().find(|call| call.kind == kind), is_reply) {
+        (Some(call), false) => Some(call.request),
+        (Some(call), true) => Some(call.reply),
+        (None, false) if kind == 0 => Some(|bytes| Hello::FORMAT.recode(bytes)),
+        (None, true) if kind == 0 => Some(|bytes| WELCOME.recode(bytes)),
+        (None, _) => None,
+    }
 }

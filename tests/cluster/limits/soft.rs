@@ -89,6 +89,34 @@ async fn top_and_tail_commands_show_identifiers_that_exceed_a_soft_limit() {
     assert_eq!(api.metric(1, "tallykeep_checks_total{outcome=\"would_deny\"}").await, Some(4.0));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn capped_limit_is_reported_like_a_hard_one_with_its_cap_and_overage() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    cluster.command_ok("policy put api tokens=10/year,metered,soft,overage=20").await;
+    cluster.command_ok("grants create api u tokens 5 --grant-id a").await;
+    let send = async |path: &str, cost: u64| {
+        api.post(1, path, json!({"type": "api", "identifier": "u", "cost": cost}).to_string()).await
+    };
+    let response = send("/check", 18).await;
+    let body = response.json();
+    let tokens = json!({"name": "tokens", "limit": 10, "allowed": true, "remaining": 17,
+        "resetTime": body["resetTime"], "balance": 0, "held": 0, "overageCap": 20, "overage": 3});
+    assert_eq!(body["limits"], json!([tokens]));
+    assert_eq!(response.header("x-ratelimit-remaining"), "17");
+    assert_eq!(send("/check", 18).await.json()["reason"], "insufficient_credits");
+    let printed = cluster.command_ok("check u --type api --cost 0").await;
+    assert!(printed.contains("17 (overage 3 of 20)"), "{printed}");
+
+    assert_eq!(send("/charge", 18).await.status, 200);
+    let shown = api.get(1, "/admin/limiters/RATE_LIMITER/name/api:u").await.json();
+    let numbers = ["remaining", "overage", "overageCap"].map(|field| &shown["limits"][0][field]);
+    assert_eq!(numbers, [0, 21, 20]);
+
+    cluster.command_ok("terms override api u tokens=overage=unlimited").await;
+    assert_eq!(send("/check", 1000).await.json()["limits"][0]["soft"], true);
+}
+
 /// Encodes a string or a nested message as a protobuf field. `content` must be under 128 bytes.
 fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     let content = content.as_ref();

@@ -144,16 +144,24 @@ async fn status_reports_lost_redundancy_when_a_follower_disk_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_warns_about_mixed_versions() {
-    let mut cluster = TestCluster::prepare(Setup::with(&format!("version_max = 2\n{NO_RESERVE}")));
-    cluster.reconfigure(2, "version_max = 2", "version_max = 1");
-    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
-    wait_for_status(
-        &["--endpoint", cluster.api().url(1)],
-        0,
-        &["node 2: supports command version 1"],
-    )
-    .await;
+async fn status_shows_the_releases_and_what_the_switch_waits_for() {
+    let mut cluster =
+        TestCluster::start_as(Setup::with(&format!("version_max = 2\n{NO_RESERVE}"))).await;
+    let api = cluster.api().clone();
+    let first = ["--endpoint", api.url(1)];
+    let release = env!("CARGO_PKG_VERSION");
+    let pinned = |id| format!("waits for node {id}, which sets version_max = 2");
+    wait_for_status(&first, 0, &[release, &pinned(1), &pinned(2), &pinned(3), "can lose a node"])
+        .await;
+
+    cluster.kill(3);
+    // With `--wait-ready`, only node 1 is queried, so it has to relay the release of node 2.
+    let arguments = [&first[..], &["--json", "--wait-ready", "30s"]].concat();
+    let absent = "waits for node 3, which does not respond";
+    let report = wait_for_status_with(&any_token(), &arguments, 0, &[&pinned(2), absent]).await;
+    let report: Value = serde_json::from_str(&report).unwrap();
+    assert_eq!(report["nodes"][1]["release"], release);
+    assert_eq!(report["nodes"][2]["release"], Value::Null);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

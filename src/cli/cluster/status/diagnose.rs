@@ -93,6 +93,8 @@ struct MemberState<'a> {
     status: Option<&'a Node>,
     /// For a standby, the greatest lag that any node has reported, in ms.
     lag_ms: Option<u64>,
+    /// The member's release, as reported by itself or else by a peer.
+    release: Option<&'a str>,
 }
 
 impl<'a> MemberState<'a> {
@@ -102,8 +104,12 @@ impl<'a> MemberState<'a> {
         let views = probe.into_iter().chain(probes).filter_map(Probe::cluster_view);
         let mut statuses = views.filter_map(|view| find_node(view, member.id));
         let lag_ms = statuses.clone().filter_map(|node| node.lag_ms).max();
+        // SINCE_0_4: A node of 0.3.0 reports only its own release, and not in its list of nodes.
+        let own_release = probe.and_then(Probe::release);
+        let release =
+            own_release.or_else(|| statuses.clone().find_map(|node| node.release.as_deref()));
         let status = statuses.find(|node| node.role != Role::Unreachable);
-        Self { member, probe, status, lag_ms }
+        Self { member, probe, status, lag_ms, release }
     }
 
     fn cluster(&self) -> Option<&'a Cluster> {
@@ -148,6 +154,7 @@ impl<'a> MemberState<'a> {
             applied: self.status.and_then(|status| status.applied),
             disk: self.status.and_then(|status| status.disk),
             ready: Some(self.is_ready()),
+            release: self.release.map(str::to_owned),
             lag_ms: self.lag_ms,
         }
     }
@@ -165,6 +172,7 @@ fn non_member_row(probe: &Probe) -> Row {
         term: probe.cluster_view().map(|view| view.term),
         applied: probe.cluster_view().map(|view| view.state_hash.applied),
         disk: None,
+        release: probe.release().map(str::to_owned),
         lag_ms: None,
         ready: match probe.ready {
             Ok(()) => Some(true),
@@ -431,12 +439,14 @@ fn check_local_clock(findings: &mut Findings, probes: &[Probe], now_ms: u64) {
     }
 }
 
-/// Adds a health finding if the members run different releases. The nodes cannot report this, because they do not
-/// exchange release numbers.
+/// Adds a health finding if the members run different releases. The nodes report only what delays a new command
+/// version, which a patch release does not have.
 fn check_versions(findings: &mut Findings, members: &[MemberState<'_>]) {
     let mut ids = BTreeMap::<&str, Vec<u64>>::new();
-    for cluster in members.iter().filter_map(MemberState::cluster) {
-        ids.entry(&cluster.release).or_default().push(cluster.view.id);
+    for state in members {
+        if let Some(release) = state.release {
+            ids.entry(release).or_default().push(state.member.id);
+        }
     }
     let each: Vec<_> =
         ids.iter().map(|(it, ids)| format!("{it} on {}", format_nodes(ids))).collect();

@@ -60,6 +60,10 @@ impl Probe {
         self.cluster.as_ref().err()
     }
 
+    pub(super) fn release(&self) -> Option<&str> {
+        self.cluster.as_ref().ok().map(|cluster| cluster.release.as_str())
+    }
+
     pub(super) fn cluster_view(&self) -> Option<&View> {
         self.cluster.as_ref().ok().map(|cluster| &cluster.view)
     }

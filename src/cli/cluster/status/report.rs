@@ -36,6 +36,7 @@ pub(super) struct Row {
     pub(super) applied: Option<u64>,
     pub(super) disk: Option<Disk>,
     pub(super) ready: Option<bool>,
+    pub(super) release: Option<String>,
     /// For a standby, the age of the oldest write that it lacks, in ms.
     pub(super) lag_ms: Option<u64>,
 }
@@ -64,7 +65,7 @@ impl Report {
 
 impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let heading = ["ENDPOINT", "NODE", "ROLE", "TERM", "APPLIED", "DISK", "READY"];
+        let heading = ["ENDPOINT", "NODE", "ROLE", "TERM", "APPLIED", "DISK", "READY", "RELEASE"];
         let rows = self.nodes.iter().map(|row| {
             [
                 row.endpoint.clone(),
@@ -79,6 +80,7 @@ impl Display for Report {
                 format_optional(row.applied),
                 format_optional(row.disk.map(Disk::name)),
                 format_optional(row.ready.map(|ready| if ready { "yes" } else { "no" })),
+                format_optional(row.release.as_deref()),
             ]
         });
         writeln!(f, "{}", format_table(heading, rows))?;

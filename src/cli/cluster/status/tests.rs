@@ -102,10 +102,10 @@ const UNKNOWN: &str = "It is not known";
 fn status_of_a_healthy_cluster_prints_a_table_and_a_summary() {
     assert_eq!(
         diagnose(&healthy(3), CONTEXT).to_string(),
-        "ENDPOINT         NODE  ROLE      TERM  APPLIED  DISK   READY\n\
-         https://n1:7001  1     leader    3     40       ample  yes\n\
-         https://n2:7001  2     follower  3     40       ample  yes\n\
-         https://n3:7001  3     follower  3     40       ample  yes\n\
+        "ENDPOINT         NODE  ROLE      TERM  APPLIED  DISK   READY  RELEASE\n\
+         https://n1:7001  1     leader    3     40       ample  yes    0.1.0\n\
+         https://n2:7001  2     follower  3     40       ample  yes    0.1.0\n\
+         https://n3:7001  3     follower  3     40       ample  yes    0.1.0\n\
          \n\
          Losing the voters' machines would lose everything: no standby or remote backup is known to have a copy \
          (docs/operations/disasters.md).\n\
@@ -338,4 +338,18 @@ fn status_warns_and_lists_the_nodes_by_version_if_they_run_different_versions() 
     cluster(&mut probes, 1).release = "0.2.0".into();
     let line = "warning: the nodes run different versions (0.1.0 on nodes 2, 3; 0.2.0 on node 1)";
     assert_report(&probes, 0, &[line, CAN_LOSE_A_NODE]);
+}
+
+#[test]
+fn status_shows_a_release_only_if_the_node_or_a_peer_reports_it() {
+    let releases = |probes: &[Probe]| {
+        let rows = diagnose(probes, CONTEXT).nodes;
+        json!(rows.into_iter().map(|row| row.release).collect::<Vec<_>>())
+    };
+    let mut probes = healthy(3);
+    cluster(&mut probes, 1).release = "0.3.0".into();
+    cluster(&mut probes, 2).release = "0.4.0".into();
+    node_seen_by(&mut probes, 3, 2).release = Some("0.4.1".into());
+    assert_eq!(releases(&probes[..1]), json!(["0.3.0", null, null]));
+    assert_eq!(releases(&probes[..2]), json!(["0.3.0", "0.4.0", "0.4.1"]));
 }

@@ -315,6 +315,7 @@ mod tests {
             disk: None,
             disk_hangs: None,
             reaches: is_up.then(|| reaches.to_vec()),
+            release: None,
             version_max: None,
             starts: None,
             committed: None,

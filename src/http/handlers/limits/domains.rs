@@ -49,8 +49,11 @@ pub(crate) async fn import_policies(
         check_credits(api.cluster.state(), &stored, &set.policies)?;
     }
     let changes = diff_policies(stored, &set.policies);
-    if !dry_run {
-        match api.proposer.execute(None, Operation::SetDomains(set)).await?.outcome {
+    let operation = Operation::SetDomains(set);
+    if dry_run {
+        api.proposer.require_version(operation.min_version()).await?;
+    } else {
+        match api.proposer.execute(None, operation).await?.outcome {
             Outcome::DomainsSet { removed } => add_audit_detail("removed", json!(removed)),
             other => return Err(error::from_outcome(&other).into()),
         }

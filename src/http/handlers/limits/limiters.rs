@@ -113,6 +113,8 @@ fn limit_counts(
         remaining: None,
         balance: None,
         held: None,
+        overage_cap: None,
+        overage: None,
     };
     let policy = rule.map_or_else(Vec::new, |rule| rule.peek(counters, account, now_ms));
     let of_policy = policy.iter().map(|(limit, limit_decision)| {
@@ -129,6 +131,8 @@ fn limit_counts(
             reset_time: (count > 0).then_some(limit_decision.reset_ms),
             balance: limit_decision.balance,
             held: limit_decision.held,
+            overage_cap: limit_decision.overage.map(|overage| overage.cap),
+            overage: limit_decision.overage.map(|overage| overage.used),
             limit: Some(limit_decision.limit),
             remaining: Some(limit_decision.remaining),
             ..shown

@@ -54,6 +54,18 @@ impl<'a> PolicyTarget<'a> {
         policy::find(view, self.binding.namespace.id(), &self.type_)
     }
 
+    /// Builds the operation that stores the policy or, without `limits`, removes it.
+    fn build_operation(
+        &self,
+        revision: Option<u64>,
+        limits: Option<Limits>,
+        confirm: bool,
+    ) -> Operation {
+        let namespace = self.binding.namespace.id();
+        let type_ = self.type_.clone();
+        Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision, confirm })
+    }
+
     /// Calls `read` with the newest state and the policy. Fails with a 404 if there is no policy.
     async fn read<T>(
         &self,
@@ -128,8 +140,11 @@ pub(crate) async fn put(
             restarts::check_limits_change(&old.limits, &policy.limits, &balances, is_confirmed)?
         }
     };
-    if !query.dry_run {
-        set_policy(&api, target, revision, Some(policy.limits), false).await?;
+    let operation = target.build_operation(revision, Some(policy.limits), false);
+    if query.dry_run {
+        api.proposer.require_version(operation.min_version()).await?;
+    } else {
+        set_policy(&api, target, operation).await?;
     }
     Ok(json_response(&stored))
 }
@@ -144,7 +159,8 @@ pub(crate) async fn delete(
 ) -> HttpResult {
     let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
     let revision = expected_revision(&headers)?;
-    let existed = set_policy(&api, target, revision, None, query.confirm).await?;
+    let operation = target.build_operation(revision, None, query.confirm);
+    let existed = set_policy(&api, target, operation).await?;
     Ok(json_response(&DeleteResponse { success: true, existed }))
 }
 
@@ -153,13 +169,10 @@ pub(crate) async fn delete(
 async fn set_policy(
     api: &Api,
     PolicyTarget { binding, type_ }: PolicyTarget<'_>,
-    revision: Option<u64>,
-    limits: Option<Limits>,
-    confirm: bool,
+    operation: Operation,
 ) -> Result<bool> {
     let changed = json!({"kind": "policy", "binding": binding.name, "type": type_});
-    let set = SetPolicy { namespace: binding.namespace.id(), type_, limits, revision, confirm };
-    let outcome = api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome;
+    let outcome = api.proposer.execute(None, operation).await?.outcome;
     let Outcome::PolicySet { before, removed } = outcome else {
         return Err(error::from_outcome(&outcome));
     };

@@ -227,6 +227,7 @@ impl Meter {
     pub(super) fn set_limit(&mut self, limit: &Limit, plan: &Option<String>, now_ms: u64) -> bool {
         self.plan.clone_from(plan);
         let has_new_window = !limit.shares_counter(&self.limit);
+        let has_higher_cap = limit.overage_cap() > self.limit.overage_cap();
         if self.limit != *limit {
             self.limit.clone_from(limit);
         }
@@ -249,7 +250,7 @@ impl Meter {
         }
 
         period.plan.clone_from(plan);
-        if period.allowance != limit.requests {
+        if period.allowance != limit.requests || has_higher_cap {
             period.allowance = limit.requests;
             period.is_exhausted = false;
         }
@@ -613,9 +614,12 @@ impl LoadedMeter<'_> {
     /// Records that a gateway's request with this cost was denied (rule 23). Otherwise a gateway that sends costs after its
     /// responses would serve for free as long as a remainder is left that covers none of them.
     pub(crate) fn record_denial(&mut self, cost: u64) -> io::Result<()> {
+        let overage = self.current_period()?.paid.overage;
+        let limit = &self.meter.limit;
         // Holds are ignored, because the flag would outlast them.
-        let available = self.meter.remaining_at(self.now_ms);
-        let is_exhausted = !self.meter.limit.soft && 0 < available && available < cost;
+        let prepaid = self.meter.remaining_at(self.now_ms);
+        let available = prepaid.saturating_add(limit.unused_cap(overage));
+        let is_exhausted = limit.is_enforced() && 0 < available && available < cost;
         self.current_period()?.is_exhausted |= is_exhausted;
         Ok(())
     }

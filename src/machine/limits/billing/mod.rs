@@ -37,7 +37,7 @@ use crate::format::{
     COUNTS_MAX, EARLY_USAGE_MS_MAX, LATE_USAGE_MS_MAX, RESERVED_RETRY_MS, RESTORES_MAX,
 };
 use crate::object::NamespaceId;
-use crate::outcome::{LimitDecision, Outcome, Rejection};
+use crate::outcome::{CappedOverage, LimitDecision, Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
 use crate::{SettingsRecord, Transaction, keys};
 
@@ -168,7 +168,8 @@ impl Account {
         period.continues_in(start_ms..end_ms, now_ms).then_some(period)
     }
 
-    /// Decides whether the allowance and the credits of `limit`, less the holds, cover a cost, and reports what would remain.
+    /// Decides whether the allowance, the credits and the rest of the cap, less the holds, cover a cost, and reports what
+    /// would remain.
     pub(super) fn evaluate(
         &self,
         limit: &Limit,
@@ -181,9 +182,10 @@ impl Account {
         let balance_at = |at_ms| meter.map_or(0, |meter| meter.balance_at(at_ms));
 
         let balance = balance_at(now_ms);
-        let used_allowance = period.map_or(0, |period| period.paid.allowance);
-        let unused_allowance = limit.requests.saturating_sub(used_allowance);
-        let unspent = unused_allowance.saturating_add(balance);
+        let paid = period.map(|period| period.paid).unwrap_or_default();
+        let prepaid = limit.requests.saturating_sub(paid.allowance).saturating_add(balance);
+        let unused_cap = limit.unused_cap(paid.overage);
+        let unspent = prepaid.saturating_add(unused_cap);
         let held = meter.map_or(0, Meter::held);
         let available = unspent.saturating_sub(held);
 
@@ -191,18 +193,19 @@ impl Account {
         let needed = cost.max(1);
         let is_gateway_peek = mode == CountMode::Hit && cost == 0;
         let is_exhausted = is_gateway_peek && period.is_some_and(|period| period.is_exhausted);
-        let allows_overage = limit.soft || mode == CountMode::Charged;
-        let allowed = allows_overage || (!is_exhausted && needed <= available);
+        let is_unlimited = !limit.is_enforced() || mode == CountMode::Charged;
+        let allowed = is_unlimited || (!is_exhausted && needed <= available);
 
         let reset_ms = self.period_end_ms(limit, now_ms);
+        let renewed = limit.requests.saturating_add(limit.unused_cap(0));
         let (reason, retry_ms) = if allowed {
             (None, now_ms)
         } else if !is_exhausted && needed <= unspent {
             // Only holds prevent the request, and they can end at any moment.
             let soon_ms = now_ms.saturating_add(RESERVED_RETRY_MS);
             (Some(DenialReason::OpenReservations), reset_ms.min(soon_ms))
-        } else if needed <= limit.requests.saturating_add(balance_at(reset_ms)) {
-            // The next period's allowance covers the request, with the credits that are still valid then.
+        } else if needed <= renewed.saturating_add(balance_at(reset_ms)) {
+            // The next period's allowance and cap cover the request, with the credits that are still valid then.
             (Some(DenialReason::InsufficientCredits), reset_ms)
         } else {
             (Some(DenialReason::InsufficientCredits), LimitDecision::NEVER_MS)
@@ -210,12 +213,18 @@ impl Account {
 
         let counted = if allowed { cost } else { 0 };
         let remaining = available.saturating_sub(counted).min(REQUESTS_MAX);
-        // Only a calendar limit can have credits. They are spent last, so they are the last part of what remains.
-        let balance = limit.period.is_some().then_some(balance.min(remaining));
+        // Only a calendar limit can have credits. They are spent after the allowance, and before the cap.
+        let remaining_prepaid =
+            prepaid.saturating_sub(held).saturating_sub(counted).min(REQUESTS_MAX);
+        let balance = limit.period.is_some().then_some(balance.min(remaining_prepaid));
         let newly_held = if matches!(mode, CountMode::Reserved(_)) { counted } else { 0 };
+        let overage = limit.overage_cap().map(|cap| {
+            let new_overage = (counted - newly_held).saturating_sub(prepaid);
+            CappedOverage { cap, used: paid.overage.saturating_add(new_overage).min(REQUESTS_MAX) }
+        });
         LimitDecision {
             allowed,
-            is_soft: limit.soft,
+            is_soft: !limit.is_enforced(),
             limit: limit.requests,
             remaining,
             reset_ms,
@@ -223,6 +232,7 @@ impl Account {
             balance,
             held: Some(held.saturating_add(newly_held).min(REQUESTS_MAX)),
             reason,
+            overage,
         }
     }
 }

@@ -178,7 +178,7 @@ impl<'a> Rule<'a> {
 
     /// Returns the limits that can deny a check, which are none if the identifier is blocked.
     pub fn enforced_limits(&self) -> impl Iterator<Item = &Limit> {
-        self.limits.iter().filter(|limit| !limit.soft && !self.is_blocked())
+        self.limits.iter().filter(|limit| limit.is_enforced() && !self.is_blocked())
     }
 
     /// Returns the limits that are billed.

@@ -250,9 +250,12 @@ fn format_limit_decision(limit_decision: &LimitDecision) -> String {
     let is_later = allowed == "refused" && retry_ms != reset_ms;
     let again =
         if is_later { format!(", {}", format_retry("at", *retry_ms)) } else { String::new() };
+    let overage = limit_decision
+        .overage
+        .map_or(String::new(), |overage| format!(", overage {} of {}", overage.used, overage.cap));
     let soft = if *is_soft { ", soft" } else { "" };
     format!(
-        "{allowed}{reason}, {remaining} of {limit} remain until {reset_ms}{again}{balance}{held}{soft}"
+        "{allowed}{reason}, {remaining} of {limit} remain until {reset_ms}{again}{balance}{held}{overage}{soft}"
     )
 }
 

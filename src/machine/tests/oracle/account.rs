@@ -63,6 +63,16 @@ pub(super) struct Account {
     pub(super) alerts: Vec<(u64, u64)>,
 }
 
+/// Returns the spending cap of `limit`, which only a soft limit has (rule 4 of `counting.md`).
+pub(super) fn find_cap(limit: &Limit) -> Option<u64> {
+    if limit.soft { limit.overage } else { None }
+}
+
+/// Returns true if `limit` admits every request.
+pub(super) fn never_denies(limit: &Limit) -> bool {
+    limit.soft && limit.overage.is_none()
+}
+
 impl Account {
     pub(super) fn new(limit: &Limit, now_ms: u64) -> Self {
         let (plan, periods, grants, holds, last_remaining, alerts) = Default::default();
@@ -126,12 +136,13 @@ impl Account {
     pub(super) fn adopt(&mut self, limit: &Limit, plan: Option<&'static str>) -> bool {
         let now_ms = self.now_ms;
         let is_same = *limit == self.limit || self.has_period_of(limit);
+        let raises_cap = find_cap(limit) > find_cap(&self.limit);
         (self.limit, self.plan) = (limit.clone(), plan);
         let has_ended = self.current().is_some_and(|period| {
             let new = if is_same { period.range_ms.clone() } else { find_period(limit, now_ms) };
             let continues = new.contains(&period.range_ms.start) && new.end == period.range_ms.end;
             if continues || period.range_ms.start == now_ms {
-                period.is_exhausted &= period.allowance == limit.requests;
+                period.is_exhausted &= period.allowance == limit.requests && !raises_cap;
                 period.range_ms.end = new.end;
                 (period.allowance, period.plan) = (limit.requests, plan);
             } else {
@@ -146,10 +157,13 @@ impl Account {
     /// Gives the open billing period the allowance and the plan that apply now, in case it is about to end (rule 16 of
     /// `counting.md`).
     pub(super) fn update_open_period(&mut self, limit: &Limit, plan: Option<&'static str>) {
-        if self.has_period_of(limit)
-            && let Some(period) = self.current()
-        {
-            period.is_exhausted &= period.allowance == limit.requests;
+        if !self.has_period_of(limit) {
+            return;
+        }
+        let raises_cap = find_cap(limit) > find_cap(&self.limit);
+        (self.limit.soft, self.limit.overage) = (limit.soft, limit.overage);
+        if let Some(period) = self.current() {
+            period.is_exhausted &= period.allowance == limit.requests && !raises_cap;
             (period.allowance, period.plan) = (limit.requests, plan);
         }
     }
@@ -240,9 +254,19 @@ impl Account {
         self.limit.requests.saturating_sub(used) + self.balance()
     }
 
+    /// Returns the overage of the current period.
+    pub(super) fn overage(&self) -> u64 {
+        self.find(self.now_ms).map_or(0, |at| self.periods[at].paid.overage)
+    }
+
+    /// Returns the highest cost that would be admitted without holds.
+    pub(super) fn spendable(&self) -> u64 {
+        self.remaining() + find_cap(&self.limit).unwrap_or(0).saturating_sub(self.overage())
+    }
+
     /// Returns the highest cost that would be admitted.
     pub(super) fn available(&self) -> u64 {
-        self.remaining().saturating_sub(self.held())
+        self.spendable().saturating_sub(self.held())
     }
 
     pub(super) fn reserve(&mut self, number: usize, cost: u64) {
@@ -371,7 +395,7 @@ impl Account {
 
     /// Records that a request from Envoy with this cost was denied (rule 23 of `counting.md`).
     pub(super) fn deny(&mut self, cost: u64) {
-        if !self.limit.soft && (1..cost).contains(&self.remaining()) {
+        if !never_denies(&self.limit) && (1..cost).contains(&self.spendable()) {
             self.open(self.now_ms).is_exhausted = true;
         }
     }

@@ -13,7 +13,7 @@ use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Limit, OnExpiry};
 use tallykeep_primitives::usage::{Action, Returned, Statement};
 
-use super::account::{Account, Figures};
+use super::account::{Account, Figures, find_cap, never_denies};
 use super::history::History;
 use super::steps::{Request, start_ms};
 use super::terms::{Catalog, Change, PLANS, Terms, change, find_cost, find_rejection};
@@ -85,6 +85,16 @@ fn period_ended_by_a_new_billing_period_states_the_last_plan_even_without_a_requ
     verify_steps(1_804_939_200_000, "a=3/month,metered b=3/day,metered u=12/1h", steps).unwrap();
 }
 
+/// Generates the Raft logs of random scenarios, for the samples of a release.
+pub(crate) fn logs() -> impl Strategy<Value = Vec<Batch>> {
+    (start_ms(), scenario()).prop_map(|(start_ms, (policy, steps))| {
+        let mut oracle = Oracle::new(start_ms, &policy).unwrap();
+        steps.into_iter().try_for_each(|step| oracle.step(step)).unwrap();
+        oracle.verify_usage_log().unwrap();
+        oracle.server.applied
+    })
+}
+
 /// Runs the steps, and compares each outcome and the final usage log with the oracle's predictions. Returns the number
 /// of operations sent.
 fn verify_steps(start_ms: u64, policy: &str, steps: Vec<Step>) -> TestResult<u64> {
@@ -136,11 +146,13 @@ fn scenario() -> impl Strategy<Value = (String, Vec<Step>)> {
             // the remaining allowance right after such a change.
             let changes_periods = periods.len() > 1;
             let alerts = if changes_periods { "" } else { ",alert-remaining=0,alert-remaining=4" };
-            let terms = || (select(&[0, 3, 6, 20][..]), select(&["", "", "", ",soft"][..]));
+            let modes = &["", "", ",overage=4", ",soft", ",soft,overage=0", ",soft,overage=7"];
+            let terms = || (select(&[0, 3, 6, 20][..]), select(&modes[..]));
             let policy = (terms(), select(periods), terms()).prop_map(move |((a, a_soft), period, (b, b_soft))| {
                 format!("a={a}/{period},metered{alerts}{a_soft} b={b}/{other},metered{alerts}{b_soft} u=12/1h")
             });
             let mut changes = vec!["a=0", "a=3", "a=6,hard", "a=20", "a=soft", "b=6", "b=0,soft", "u=8", "u=6,soft"];
+            changes.extend(["a=overage=2", "a=overage=12", "a=overage=unlimited", "b=soft,overage=3"]);
             changes.extend((!changes_periods).then_some("a=alert-remaining=2"));
             let limit = select(changes).prop_map(str::to_owned).boxed();
             let policy = policy.boxed();
@@ -590,7 +602,7 @@ impl Oracle {
         );
         full.retain(|(_, reason)| reason.is_some() && !is_charge);
         let is_blocked = terms.blocked_until_ms.is_some() && !is_charge;
-        let enforced = full.iter().filter(|(limit, _)| !limit.soft);
+        let enforced = full.iter().filter(|(limit, _)| !never_denies(limit));
         let reason = match is_blocked {
             true => Some(DenialReason::Blocked),
             false => find_first_reason(enforced.map(|(_, reason)| *reason)),
@@ -698,7 +710,7 @@ impl Oracle {
         }
         let account = self.preview(limit);
         let is_exhausted = matches!((kind, cost), (Kind::Envoy(_), 0)) && account.is_exhausted();
-        if is_exhausted || account.remaining() < needed {
+        if is_exhausted || account.spendable() < needed {
             return Some(DenialReason::InsufficientCredits);
         }
         (account.available() < needed).then_some(DenialReason::OpenReservations)
@@ -715,8 +727,13 @@ impl Oracle {
             let reported = listed.iter().find(|(name, _)| *name == limit.name);
             let account = limit.metered.then(|| self.preview(limit));
             let remaining = self.remaining(limit);
-            let balance =
-                limit.period.and(account.as_ref()).map(|account| account.balance().min(remaining));
+            let balance = limit.period.and(account.as_ref()).map(|account| {
+                account.balance().min(account.remaining().saturating_sub(account.held()))
+            });
+            let capped = find_cap(limit).zip(account.as_ref());
+            let overage =
+                capped.map(|(cap, account)| CappedOverage { cap, used: account.overage() });
+            prop_assert_eq!(reported.and_then(|(_, state)| state.overage), overage, "{}", limit);
             prop_assert_eq!(
                 reported.map(|(_, state)| (
                     state.remaining,
@@ -724,7 +741,12 @@ impl Oracle {
                     state.held,
                     state.is_soft
                 )),
-                Some((remaining, balance, account.as_ref().map(Account::held), limit.soft)),
+                Some((
+                    remaining,
+                    balance,
+                    account.as_ref().map(Account::held),
+                    never_denies(limit)
+                )),
                 "{}",
                 limit
             );
@@ -747,7 +769,7 @@ impl Oracle {
         let now_ms = self.server.now_ms;
         let has_stable_terms = changes_ms.is_empty();
         let is_covered = |(limit, cost): &(Limit, u64)| match limit.metered {
-            true => limit.soft || self.preview(limit).remaining() >= (*cost).max(1),
+            true => never_denies(limit) || self.preview(limit).spendable() >= (*cost).max(1),
             false => limit.soft || self.remaining(limit) >= (*cost).max(1),
         };
         if has_stable_terms

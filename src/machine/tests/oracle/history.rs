@@ -51,8 +51,16 @@ impl History {
     /// fields that a plan can set, such as `requests` (rules 1 and 8 of `counting.md`).
     pub(super) fn count_key(limit: &Limit) -> String {
         let (requests, burst, soft, alert_percents, alert_remaining) = Default::default();
-        Limit { requests, burst, soft, alert_percents, alert_remaining, ..limit.clone() }
-            .to_string()
+        Limit {
+            requests,
+            burst,
+            soft,
+            alert_percents,
+            alert_remaining,
+            overage: None,
+            ..limit.clone()
+        }
+        .to_string()
     }
 
     pub(super) fn new(limit: &Limit) -> Self {

@@ -17,7 +17,7 @@
 //! `.ci/full oracle` runs the oracle for a million operations.
 
 mod account;
-mod billing;
+pub(super) mod billing;
 mod history;
 mod steps;
 mod terms;
@@ -46,6 +46,15 @@ fn random_requests_are_never_allowed_over_a_limit_and_never_denied_while_capacit
         steps.into_iter().try_for_each(|step| oracle.step(step))?;
         Ok(oracle.server.operations)
     });
+}
+
+/// Generates the Raft logs of random scenarios, for the samples of a release.
+pub(super) fn logs() -> impl Strategy<Value = Vec<Batch>> {
+    scenario().prop_map(|Scenario { start_ms, steps }| {
+        let mut oracle = Oracle::new(start_ms);
+        steps.into_iter().try_for_each(|step| oracle.step(step)).unwrap();
+        oracle.server.applied
+    })
 }
 
 fn verify_steps(steps: Vec<Step>) {

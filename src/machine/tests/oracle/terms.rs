@@ -229,6 +229,9 @@ impl Catalog {
             {
                 limit.requests = change.requests.unwrap_or(limit.requests);
                 limit.soft = change.soft.unwrap_or(limit.soft);
+                if let Some(cap) = change.overage {
+                    limit.overage = cap.0;
+                }
                 if limit.algorithm == Algorithm::TokenBucket {
                     limit.burst = change.burst.or(limit.burst);
                 }

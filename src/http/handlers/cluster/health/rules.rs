@@ -8,7 +8,7 @@ use std::time::Duration;
 use tallykeep_api_types::FindingKind::{self, *};
 use tallykeep_api_types::{Backups, Clock, Cluster, Disk, Finding, Node, Role, View};
 use tallykeep_cosign::WitnessFailure::{self, Conflict, Rejected, Unavailable};
-use tallykeep_machine::Token;
+use tallykeep_machine::{Token, VERSION_MAX};
 use tallykeep_primitives::duration::{DAY_MS, format_ms};
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::time::format_seconds;
@@ -103,6 +103,7 @@ pub(super) fn evaluate(cluster: &Cluster, observed: &Observations) -> Vec<Findin
     }
     // A node that is partitioned or catching up has stale state, and no readings of the other nodes' clocks.
     if observed.not_ready.is_none() {
+        findings.check_upgrade(cluster);
         findings.check_shared_state(observed);
     }
     findings.check_witnesses(observed);
@@ -123,7 +124,6 @@ impl Findings {
         if observed.not_ready.is_some() && (view.leader.is_none() || !observed.reaches_majority) {
             self.add(NoLeader, view.id, "reaches no leader with a majority, so requests fail");
         }
-        let common_version = view.nodes.iter().filter_map(|node| node.version_max).min();
         for node in &view.nodes {
             let id = node.member.id;
             if node.member.standby {
@@ -132,11 +132,6 @@ impl Findings {
                 self.check_voter(view, node);
             }
             if node.role == Role::Unreachable {
-                if let Some(version) = common_version.filter(|common| *common > view.version) {
-                    let message =
-                        format!("the switch to command version {version} waits for node {id}");
-                    self.add(UpgradeUnfinished, None, message);
-                }
                 continue;
             }
             if let Some(lag) = excessive_lag(node.last_log, node.applied) {
@@ -153,11 +148,29 @@ impl Findings {
                     self.add(DiskReserveReached, id, "the disk is full")
                 }
             }
-            let newest = view.nodes.iter().filter_map(|node| node.version_max).max();
-            if let Some((own, newest)) = node.version_max.zip(newest).filter(|(a, b)| a < b) {
-                let message = format!("supports command version {own}, and other nodes {newest}");
-                self.add(UpgradeUnfinished, id, message);
-            }
+        }
+    }
+
+    /// Names each member that keeps the cluster from switching to this release's command version. The findings concern the
+    /// cluster, because a node of the previous release does not know that it is awaited.
+    fn check_upgrade(&mut self, cluster: &Cluster) {
+        if cluster.view.version >= VERSION_MAX {
+            return;
+        }
+        for node in &cluster.view.nodes {
+            let reason = match node.release.as_deref().zip(node.version_max) {
+                None => "does not respond".to_owned(),
+                Some((_, VERSION_MAX..)) => continue,
+                Some((release, version)) if is_same_minor_release(release, &cluster.release) => {
+                    format!("sets version_max = {version}")
+                }
+                Some((release, _)) => format!("runs {release}"),
+            };
+            let id = node.member.id;
+            let message = format!(
+                "the switch to command version {VERSION_MAX} waits for node {id}, which {reason}"
+            );
+            self.add(UpgradeUnfinished, None, message);
         }
     }
 
@@ -343,6 +356,11 @@ impl Findings {
             self.add(kind, None, format!("the witness {name} {what} ({why})"));
         }
     }
+}
+
+/// Returns true if two releases differ at most in their patch number, and so have the same commands.
+fn is_same_minor_release(one: &str, other: &str) -> bool {
+    one.split('.').take(2).eq(other.split('.').take(2))
 }
 
 /// Returns the distance between two log indexes, if it exceeds [`LAG_ENTRIES_MAX`].

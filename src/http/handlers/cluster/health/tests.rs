@@ -6,7 +6,7 @@ use serde_json::json;
 use tallykeep_api_types::FindingKind::*;
 use tallykeep_api_types::{Backups, Clock, Disk, Role};
 use tallykeep_cosign::WitnessFailure;
-use tallykeep_machine::Token;
+use tallykeep_machine::{Token, VERSION_MAX};
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_tls::Expiry;
 
@@ -28,11 +28,12 @@ impl Fixture {
     fn healthy() -> Self {
         let node = |id: u64| {
             json!({"id": id, "voter": true, "http": "", "peer": format!("n{id}:7101"), "ready": true,
-                "role": "follower", "lastLog": 20_000, "applied": 10_000, "disk": "ample", "versionMax": 2})
+                "role": "follower", "lastLog": 20_000, "applied": 10_000, "disk": "ample",
+                "release": "7.1.0", "versionMax": VERSION_MAX})
         };
-        let cluster = json!({"id": 1, "leader": 1, "term": 3, "version": 2, "removed": false,
+        let cluster = json!({"id": 1, "leader": 1, "term": 3, "version": VERSION_MAX, "removed": false,
             "membership": {"term": 1, "index": 1, "committed": true}, "nodes": [node(1), node(2), node(3)],
-            "stateHash": {"applied": 40, "hash": "00"}, "release": "", "certificates": [], "findings": [],
+            "stateHash": {"applied": 40, "hash": "00"}, "release": "7.1.0", "certificates": [], "findings": [],
             "backups": {"url": "b", "newestTime": NOW_MS, "intervalMs": DAY_MS}});
         let time = NOW_MS;
         let certificate_ms = NOW_MS + 30 * DAY_MS;
@@ -122,7 +123,7 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.own.outsiders = vec![(4, "was removed")], OutdatedNode, Some(1), "node 4, which was removed"),
     (|it| it.peer().last_log = Some(9_999), FollowerBehind, Some(2), "10001"),
     (|it| it.peer().applied = Some(9_999), ApplyBehind, Some(2), "10001"),
-    (|it| it.peer().version_max = Some(1), UpgradeUnfinished, Some(2), "version 1"),
+    (|it| (it.cluster.view.version, it.peer().version_max) = (1, Some(1)), UpgradeUnfinished, None, "node 2"),
     (|it| it.peer().disk = Some(Disk::Filling), DiskFilling, Some(2), "filling"),
     (|it| it.peer().disk = Some(Disk::Low), DiskReserveReached, Some(2), "nearly full"),
     (|it| it.peer().disk_hangs = Some(true), DiskFails, Some(2), "hangs"),
@@ -213,12 +214,20 @@ fn a_standby_with_a_small_lag_causes_no_finding_on_any_node() {
 }
 
 #[test]
-fn an_upgrade_that_waits_for_an_absent_standby_names_it() {
+fn an_unfinished_upgrade_names_each_awaited_node_and_the_reason() {
     let mut fixture = Fixture::healthy();
     fixture.cluster.view.version = 1;
-    fixture.standby().role = Role::Unreachable;
-    fixture.peer().version_max = None;
-    let findings = rules::evaluate(&fixture.cluster, &fixture.own);
-    assert_eq!(fixture.kinds(), ["standby_behind", "upgrade_unfinished"]);
-    assert_eq!(findings[1].message, "the switch to command version 2 waits for node 2");
+    for (release, version_max, reason) in [
+        (None, None, "does not respond"),
+        (Some("7.0.0"), Some(1), "runs 7.0.0"),
+        (Some("7.1.0"), Some(1), "sets version_max = 1"),
+        (Some("7.1.1"), Some(1), "sets version_max = 1"),
+    ] {
+        let standby = fixture.standby();
+        standby.release = release.map(str::to_owned);
+        standby.version_max = version_max;
+        assert_eq!(fixture.kinds(), ["upgrade_unfinished"]);
+        let message = &rules::evaluate(&fixture.cluster, &fixture.own)[0].message;
+        assert!(message.ends_with(&format!("waits for node 2, which {reason}")), "{message}");
+    }
 }
