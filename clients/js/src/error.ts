@@ -61,6 +61,8 @@ export function timeoutError(other?: Error): TallykeepError {
  * Returns true if an error response reflects the state of a node or a proxy, rather than a problem with the request.
  */
 export function isTemporary(status: number, code: string | undefined): boolean {
+  // The cluster is healthy, and every node rejects the request until an operator completes the upgrade.
+  if (code === "not_yet_supported") return false;
   return status >= 500 || status === 429 || status === 408 || code === "slow_body" || code === "broken_body";
 }
 

@@ -474,3 +474,20 @@ test("during an outage, commit rejects a single cost for limits reserved with di
   await reservation.commit(0);
   assert.equal((await client.check({ identifier: "a", type: "sold", cost: 0 })).remaining, 100);
 });
+
+test("a feature that awaits an upgrade fails without a retry or an outage", async (t) => {
+  const node = await startFakeNode(t, (_, response) => {
+    if (node.requests.length === 1) problem(response, 503, "not_yet_supported");
+    else json(response, 200, { results: [{ status: 200, ...ALLOWED }] });
+  });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const check = () => client.check({ identifier: "a", type: "api" });
+  await assert.rejects(check(), { status: 503, code: "not_yet_supported", retryable: false });
+  assert.equal((await check()).counted, true);
+});
+
+test("a cap in a check's own limit is rejected rather than ignored", async () => {
+  const client = new Client({ endpoints: [await deadEndpoint()] });
+  const limits = { ...LIMIT, soft: true, overage: 5 };
+  await assert.rejects(client.check({ identifier: "a", type: "api", limits }), /TypeError: limit.overage/);
+});

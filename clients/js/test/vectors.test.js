@@ -12,7 +12,7 @@ import { Client, networkOf } from "tallykeep-client";
 import { mayHaveBeenApplied } from "../dist/error.js";
 import { retryAfterMs } from "../dist/transport/retry-after.js";
 import { captureErrors } from "./support/console.js";
-import { ALLOWED, startCheckNode, deadEndpoint, startFakeNode, json } from "./support/fake.js";
+import { ALLOWED, startCheckNode, deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 
 const cluster = await installCluster(test);
@@ -51,6 +51,7 @@ test("every section of vectors.json has a test", () => {
     "networks",
     "retry_after",
     "may_have_been_applied",
+    "newer_cluster",
     "costs",
     "fallback",
   ];
@@ -102,6 +103,24 @@ test("a request may have been applied after any 5xx whose code does not rule tha
     assert.equal(mayHaveBeenApplied(status, code ?? undefined), may_have_been_applied, `${status} ${code}`);
   }
 });
+
+for (const { name, limit, allowed } of vectors.newer_cluster.cases) {
+  test(`the client accepts the decisions and policies of a newer cluster: ${name}`, async (t) => {
+    captureErrors(t);
+    const policies = [{ type: "api", limits: [limit], future: true }];
+    const node = await startFakeNode(t, (_, response) => {
+      if (node.requests.length > 1) problem(response, 507, "future_code");
+      else json(response, 200, { results: [vectors.newer_cluster.denial], policies, future: true });
+    });
+    const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+    const denial = await client.check({ identifier: "a", type: "api" });
+    assert.deepEqual([denial.allowed, denial.counted, denial.reason], [false, true, "future_reason"]);
+    for (const expected of allowed) {
+      const result = await client.check({ identifier: "a", type: "api" });
+      assert.deepEqual([result.allowed, result.counted], [expected, false]);
+    }
+  });
+}
 
 test("fractional costs are rounded up and invalid costs are denied, with or without an outage", async (t) => {
   captureErrors(t);

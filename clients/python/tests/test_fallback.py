@@ -576,3 +576,15 @@ def test_denial_for_an_unknown_limit_logs_a_throttled_warning(
         assert client.check("a", "llm", **limit, cost={"old": 1}).reason == "rate_limited"
     (line,) = [line for line in caplog.messages if "an unknown limit" in line]
     assert cause in line
+
+
+def test_feature_that_awaits_an_upgrade_fails_without_a_retry_or_an_outage(
+    connect: Connect, nodes: Nodes
+) -> None:
+    (node,) = nodes(lambda reply, _: reply.problem(503, "not_yet_supported"))
+    client = connect([node.endpoint], timeout_s=60)
+    with pytest.raises(RequestError) as raised:
+        client.check("a", "api")
+    assert (raised.value.code, len(node.requests)) == ("not_yet_supported", 1)
+    node.handler = allow
+    assert client.check("a", "api").counted

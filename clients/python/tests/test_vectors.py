@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from conftest import Connect, Nodes
-from tallykeep import Client, Limit, ServerError, _fallback, network_of
+from tallykeep import Client, Limit, RequestError, ServerError, _fallback, network_of
 from tallykeep._entry import ENTRY_BYTES_MAX, serialize_entry
 from tallykeep._names import normalize_identifier
 from tallykeep._retry_after import retry_after_s
@@ -64,6 +64,7 @@ def test_every_section_of_vectors_json_has_a_test() -> None:
         "networks",
         "retry_after",
         "may_have_been_applied",
+        "newer_cluster",
         "costs",
         "fallback",
         *entries,
@@ -120,9 +121,27 @@ def test_failed_request_may_have_been_applied_unless_its_response_rules_that_out
 ) -> None:
     problem, headers = {"code": case["code"]}, {"Retry-After": "600"}
     (node,) = nodes(lambda reply, _: reply.json(case["status"], problem, headers))
-    with Client([node.endpoint], timeout_s=60) as client, pytest.raises(ServerError) as raised:
+    expected = RequestError if case["code"] == "not_yet_supported" else ServerError
+    with Client([node.endpoint], timeout_s=60) as client, pytest.raises(expected) as raised:
         client.charge("a", "t")
     assert raised.value._in_doubt == case["may_have_been_applied"]
+
+
+@cases("newer_cluster")
+def test_client_accepts_the_decisions_and_policies_of_a_newer_cluster(
+    connect: Connect, nodes: Nodes, case: Any
+) -> None:
+    policies = [{"type": "api", "limits": [case["limit"]], "future": True}]
+    body = {"results": [VECTORS["newer_cluster"]["denial"]], "policies": policies, "future": True}
+    (node,) = nodes(lambda reply, _: reply.json(200, body))
+    client = connect([node.endpoint], timeout_s=60)
+    denial = client.check("a", "api")
+    assert (denial.allowed, denial.counted, denial.reason) == (False, True, "future_reason")
+
+    node.handler = lambda reply, _: reply.problem(507, "future_code")
+    for allowed in case["allowed"]:
+        decision = client.check("a", "api")
+        assert (decision.allowed, decision.counted) == (allowed, False)
 
 
 @pytest.mark.parametrize("decider", ["cluster", "local", "allow", "deny"])

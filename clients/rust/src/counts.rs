@@ -281,7 +281,9 @@ fn window_ms(limit: &Limit, ttl_ms: Option<u64>) -> u64 {
         (Some(Period::Year), _) => 366 * DAY_MS,
         // A plain check is never released. If it counts at all, it counts like a reservation with the default TTL.
         (None, Algorithm::Concurrency) => ttl_ms.unwrap_or(60_000),
-        (None, _) => limit.window_ms.max(1),
+        _ if limit.window_ms > 0 => limit.window_ms,
+        // A newer cluster may list a kind of window whose length this client does not know.
+        _ => DAY_MS,
     }
 }
 
@@ -300,6 +302,8 @@ fn build_decision(charges: &[LimitCharge], position: usize, now_ms: u64) -> Deci
             remaining: limit.capacity().saturating_sub(used),
             balance: None,
             held: None,
+            overage_cap: None,
+            overage: None,
             reset_time_ms: count.available_ms(count.used),
             retry_after_s: retry_after_ms.map(|wait_ms| wait_ms.div_ceil(1000)),
             retry_after_ms,

@@ -68,6 +68,7 @@ impl NewEntry {
 
 /// An entry of the log.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Entry {
     /// A UUIDv7, which sorts in the order of the log.
     pub id: String,
@@ -122,6 +123,7 @@ impl<'de> Deserialize<'de> for Entry {
 
 /// One page of the results of a query.
 #[derive(Clone, Debug, Deserialize)]
+#[non_exhaustive]
 pub struct Page {
     /// The entries, in the requested order.
     pub entries: Vec<Entry>,
@@ -135,6 +137,7 @@ pub struct Page {
 
 /// One page of the feed.
 #[derive(Clone, Debug, Deserialize)]
+#[non_exhaustive]
 pub struct FeedPage {
     /// The entries, in commit order.
     pub entries: Vec<FeedItem>,
@@ -146,6 +149,7 @@ pub struct FeedPage {
 
 /// An entry of the feed, and the log that contains it.
 #[derive(Clone, Debug, Deserialize)]
+#[non_exhaustive]
 pub struct FeedItem {
     /// The log's name, such as `2027-01-15`, or its id if it has no name.
     pub log: String,

@@ -9,15 +9,11 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Codes of a 507 for a full quota.
 const QUOTA_CODES: [&str; 3] = ["object_full", "objects_full", "reservations_full"];
+/// The code of a 503 from a healthy cluster, for a feature that it cannot apply until its upgrade is complete.
+pub(crate) const NOT_YET_SUPPORTED: &str = "not_yet_supported";
 /// The other codes of a 5xx that guarantee that nothing was changed.
-const UNCHANGED_CODES: [&str; 6] = [
-    "no_leader",
-    "not_recorded",
-    "not_yet_supported",
-    "overloaded",
-    "idempotency_keys_full",
-    "insufficient_storage",
-];
+const UNCHANGED_CODES: [&str; 5] =
+    ["no_leader", "not_recorded", "overloaded", "idempotency_keys_full", "insufficient_storage"];
 
 /// The kind of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,9 +25,10 @@ pub enum ErrorKind {
     NoResponse,
     /// The last response was a 5xx, like 503 `no_leader` or 507 `insufficient_storage`.
     Server,
-    /// The cluster rejected the request, and the message explains why: an unknown policy, a wrong token (4xx), or a
-    /// full storage quota (507 `object_full`, `objects_full`). Only a 429 of the token's or a proxy's rate limit, a
-    /// 408, `slow_body` and `broken_body` are retryable.
+    /// The cluster rejected the request, and the message explains why: an unknown policy, a wrong token (4xx), a
+    /// feature that awaits an upgrade (503 `not_yet_supported`), or a full storage quota (507 `object_full`,
+    /// `objects_full`). Only a 429 of the token's or a proxy's rate limit, a 408, `slow_body` and `broken_body` are
+    /// retryable.
     Request,
     /// The response is not from tallykeep: another server is at the endpoint or in between, or its certificate is not
     /// trusted.
@@ -88,7 +85,9 @@ impl Error {
     ) -> Self {
         let is_among = |codes: &[&str]| code.as_deref().is_some_and(|code| codes.contains(&code));
         let kind = match status {
-            500.. if !is_among(&QUOTA_CODES) => ErrorKind::Server,
+            500.. if !is_among(&QUOTA_CODES) && !is_among(&[NOT_YET_SUPPORTED]) => {
+                ErrorKind::Server
+            }
             400.. => ErrorKind::Request,
             _ => ErrorKind::Protocol,
         };

@@ -60,6 +60,7 @@ pub struct Limit {
 /// How requests are counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum Algorithm {
     /// A window starts at its first allowed request. When it ends, the next one starts from 0.
     #[default]
@@ -71,11 +72,15 @@ pub enum Algorithm {
     /// At most `requests` at the same time. Only for [`crate::Client::reserve`]: a request counts until
     /// it is committed or released.
     Concurrency,
+    /// An algorithm in a policy of a newer cluster. A check cannot specify it.
+    #[serde(other)]
+    Other,
 }
 
 /// A period of the calendar, by default from midnight to midnight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum Period {
     /// A day.
     Day,
@@ -85,6 +90,9 @@ pub enum Period {
     Month,
     /// A year.
     Year,
+    /// A period in a policy of a newer cluster. A check cannot specify it.
+    #[serde(other)]
+    Other,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -135,6 +143,8 @@ impl Limit {
 
     fn validate(&self) -> Result<()> {
         check_integer("requests", self.requests, 0..=REQUESTS_MAX)?;
+        require(self.algorithm != Algorithm::Other, "the algorithm is unknown")?;
+        require(self.period != Some(Period::Other), "the period is unknown")?;
         let has_window = self.period.is_none() && self.algorithm != Algorithm::Concurrency;
         let range = if has_window { 1..=WINDOW_MS_MAX } else { 0..=0 };
         check_integer("window_ms", self.window_ms, range)?;
@@ -302,10 +312,11 @@ pub(crate) fn check_integer(field: &str, value: u64, range: RangeInclusive<u64>)
 /// Why a request is denied. The cluster names the first reason that applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Reason {
     /// The identifier is blocked.
     Blocked,
-    /// A metered limit's allowance and credits do not cover the cost, even without holds.
+    /// A metered limit's allowance, credits and overage cap do not cover the cost, even without holds.
     InsufficientCredits,
     /// An unmetered window or bucket has no room, or the cost can never be allowed.
     RateLimited,
@@ -313,11 +324,15 @@ pub enum Reason {
     OpenReservations,
     /// The [`Fallback`](crate::Fallback) denied the request.
     Outage,
+    /// A reason that a newer cluster has added.
+    #[serde(other)]
+    Other,
 }
 
 /// The result of a check, a reservation or a charge. The default is a denial that is not counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct Decision {
     /// Whether the request is within the limit.
     pub allowed: bool,
@@ -416,6 +431,7 @@ pub(crate) fn rank(is_allowed: bool, wait_ms: Option<u64>, remaining: u64) -> im
 
 /// The response to `POST /refund`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct Refund {
     /// The number of refunded requests; with several limits, the largest such number.
     pub refunded: u64,
@@ -426,6 +442,7 @@ pub struct Refund {
 
 /// How refunded usage had been paid for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct Payment {
     /// The part that the period's allowance covered.
     pub allowance: u64,
@@ -444,6 +461,7 @@ pub struct Payment {
 /// The decision of one limit of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct LimitDecision {
     /// The limit's name, if it has one.
     pub name: Option<String>,
@@ -460,6 +478,11 @@ pub struct LimitDecision {
     /// The cost that open reservations hold, including this decision's own. `None` if the limit is unmetered, or if the
     /// fallback decided.
     pub held: Option<u64>,
+    /// The most overage that a soft metered limit admits in a period. `remaining` includes the rest of it. `None`
+    /// without a cap, or if the fallback decided.
+    pub overage_cap: Option<u64>,
+    /// The overage that is billed in this period, if there is an `overage_cap`.
+    pub overage: Option<u64>,
     /// See [`Decision::reset_time_ms`].
     #[serde(rename = "resetTime")]
     pub reset_time_ms: u64,
@@ -468,7 +491,7 @@ pub struct LimitDecision {
     pub retry_after_s: Option<u64>,
     /// See [`Decision::retry_after_ms`].
     pub retry_after_ms: Option<u64>,
-    /// Whether the limit is soft. It then allows every request.
+    /// Whether the limit is soft and has no cap. It then allows every request.
     #[serde(default)]
     pub soft: bool,
     /// See [`Decision::would_deny`].

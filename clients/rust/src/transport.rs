@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, IF_MATCH};
 use serde::de::IgnoredAny;
 
-use crate::error::{Error, ErrorKind, causes, root_cause};
+use crate::error::{Error, ErrorKind, NOT_YET_SUPPORTED, causes, root_cause};
 use crate::request::Request;
 use crate::response::Response;
 use crate::retry_after::retry_after;
@@ -75,6 +75,7 @@ impl Transport {
             400 => response.problem().1.is_some_and(|code| TRANSIT_CODES.contains(&code.as_str())),
             408 => true,
             429 => !response.has_decision(),
+            503 => response.problem().1.as_deref() != Some(NOT_YET_SUPPORTED),
             status => status >= 500,
         };
         if is_failure { Err(status_failure(endpoint, &response)) } else { Ok(response) }

@@ -62,11 +62,12 @@ export interface GuideResult {
 /**
  * Why a request was denied. The cluster names the first of these that applies:
  * - `blocked`: the identifier is blocked.
- * - `insufficient_credits`: a metered limit's allowance and credits do not cover the cost, even without holds.
+ * - `insufficient_credits`: a metered limit's allowance, credits and overage cap do not cover the cost, even without
+ *   holds.
  * - `rate_limited`: an unmetered limit is exhausted, or the cost can never be allowed.
  * - `open_reservations`: other reservations hold the rest of a metered limit, or all slots of a `concurrency` limit.
  *
- * Every denial by the client's fallback has the reason `outage`.
+ * Every denial by the client's fallback has the reason `outage`. A newer cluster may name other reasons.
  */
 export type DenialReason = "blocked" | "insufficient_credits" | "rate_limited" | "open_reservations" | "outage";
 
@@ -115,9 +116,13 @@ export interface LimitResult extends Omit<CheckResult, "limits"> {
   balance?: number;
   /** What open reservations hold, including that of this result, if this is a metered limit. */
   held?: number;
+  /** The most overage that a soft metered limit admits in a period, if capped. `remaining` includes the rest of it. */
+  overageCap?: number;
+  /** The overage that is billed in this period, if there is an `overageCap`. */
+  overage?: number;
   /** `true` if the limit took no part in the decision. Such limits are listed last. Otherwise absent. */
   skipped?: true;
-  /** `true` if the limit is soft, and so allows every request. Otherwise absent. */
+  /** `true` if the limit is soft and has no cap, and so allows every request. Otherwise absent. */
   soft?: true;
   /** `true` if the limit is soft and unmetered, and would otherwise deny the request. */
   wouldDeny?: true;
@@ -281,6 +286,7 @@ function validateLimit(limit: RateLimitConfig): Limit {
   }
   if (name !== undefined) validateName("limit.name", name, LIMIT_NAME_BYTES_MAX);
   if (soft !== undefined && typeof soft !== "boolean") throw new TypeError("limit.soft must be a boolean");
+  if ("overage" in limit) throw new TypeError("limit.overage is only for a policy, a plan or an override");
   return { requests, windowMs, period, timeZone, anchorDay, anchorTime, algorithm, burst, name, soft };
 }
 

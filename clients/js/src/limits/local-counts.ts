@@ -152,7 +152,8 @@ export class LocalCounts {
   /** Finds or creates the counter of a check for one limit, and advances it to `nowMs`. */
   #claim(check: Check, limit: Limit, nowMs: number, ttlMs: number): Claim {
     const isConcurrency = limit.algorithm === "concurrency";
-    const windowMs = isConcurrency ? ttlMs : (limit.windowMs ?? PERIODS_MS[limit.period!]);
+    // A newer cluster may list a kind of window whose length this client does not know.
+    const windowMs = isConcurrency ? ttlMs : (limit.windowMs ?? PERIODS_MS[limit.period!] ?? DAY_MS);
     // A request takes one slot of a `concurrency` limit, unless the cost names that limit.
     const takesOneSlot = isConcurrency && typeof check.cost === "number" && check.cost > 0;
     const cost = takesOneSlot ? 1 : costForLimit(limit, check.cost, 1);

@@ -79,8 +79,11 @@ export type Grants = { grants: (Account & Grant)[]; cursor?: string };
 
 /** The fields of an object in a response, in which a field that is not set is null or absent. */
 type Nullable<Fields> = { [Name in keyof Fields]?: Fields[Name] | null };
-type PolicyLimit = Limit & { alertPercents?: number[]; alertRemaining?: number[] };
-type LimitChange = Pick<PolicyLimit, "requests" | "burst" | "soft" | "alertPercents" | "alertRemaining">;
+type PolicyLimit = Limit & { overage?: number; alertPercents?: number[]; alertRemaining?: number[] };
+type LimitChange = Pick<PolicyLimit, "requests" | "burst" | "soft" | "alertPercents" | "alertRemaining"> & {
+  /** Caps a soft metered limit's overage in each period. `unlimited` removes the cap of the plan or the policy. */
+  overage?: number | "unlimited";
+};
 
 /** When the calendar periods of an identifier begin. `anchorTime` is a whole second at which one period begins. */
 export type BillingPeriod = Nullable<{ anchorTime: number; timeZone: string }>;

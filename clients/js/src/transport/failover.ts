@@ -244,7 +244,7 @@ function toNodeError({ endpoint }: Node, response: WireResponse): TallykeepError
   const { code, detail = "no details" } = Object(body) as { code?: string; detail?: string };
   // The 429 of a denied check is a normal result.
   const hasFailed = status === 429 ? code === "token_rate_limited" : isTemporary(status, code);
-  if (!hasFailed && code !== "not_tls") return undefined;
+  if (!hasFailed && status < 500 && code !== "not_tls") return undefined;
   // The node logs each 5xx with this id.
   const id = response.header("x-request-id");
   const message = `tallykeep at ${endpoint} returned ${status}: ${detail}${id === null ? "" : ` (request ${id})`}`;

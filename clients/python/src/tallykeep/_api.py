@@ -50,7 +50,6 @@ _BODY_CODES = ("slow_body", "broken_body")
 _UNAPPLIED_CODES = {
     "no_leader",
     "not_recorded",
-    "not_yet_supported",
     "overloaded",
     "idempotency_keys_full",
     "insufficient_storage",
@@ -444,7 +443,8 @@ def _problem_error(response: Response, status: int, problem: Mapping[str, Any]) 
     detail = problem.get("detail") or responses.get(status, "no reason")
     # The 429 of a denied check is a decision, not an error.
     retryable = (status in _RETRYABLE_STATUSES and "allowed" not in problem) or code in _BODY_CODES
-    if status >= 500 or retryable:
+    # `not_yet_supported` comes from a healthy cluster, until an operator completes the upgrade.
+    if (status >= 500 or retryable) and code != "not_yet_supported":
         # The node logs each 5xx with this id.
         id = response.headers.get(b"x-request-id")
         which = "" if id is None else f" (request {id.decode('latin-1')})"
@@ -536,6 +536,8 @@ def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:
         reason=_parse_reason(fields),
         held=fields.get("held"),
         skipped=fields.get("skipped") is True,
+        overage_cap=fields.get("overageCap"),
+        overage=fields.get("overage"),
     )
 
 

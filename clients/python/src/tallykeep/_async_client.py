@@ -377,7 +377,8 @@ class AsyncClient:
             billing_period: when the identifier's periods begin: an ``anchorTime``, a ``timeZone``
                 or both.
             overrides: changes by limit name, such as ``{"tokens": {"requests": 5000}}``, each with
-                an optional ``expiresTime``.
+                an optional ``expiresTime``. ``"overage"`` caps a soft metered limit's overage: it
+                is a number, or ``"unlimited"`` to remove the cap of the plan or the policy.
             block: denies all requests: ``{}``, or ``{"expiresTime": time_ms}``.
             remove: any of ``"plan"``, ``"pendingPlan"``, ``"billingPeriod"`` and ``"block"``.
             remove_overrides: the names of the limits whose overrides to remove.

@@ -32,15 +32,15 @@ class Rule:
 
     def __init__(self, type: str | None, limit: Mapping[str, Any], ttl_ms: int) -> None:
         algorithm = limit.get("algorithm")
-        window_ms = (
-            limit.get("windowMs") or _PERIOD_DAYS.get(limit.get("period", ""), 0) * 86_400_000
-        )
+        # A newer cluster may list a kind of window whose length this client does not know.
+        days = _PERIOD_DAYS.get(limit.get("period", ""), 1)
+        window_ms = limit.get("windowMs") or days * 86_400_000
         self.name: str | None = limit.get("name")
         self.is_metered = bool(limit.get("metered"))
         self.key = (type, self.name, self.is_metered, identify_window(limit))
         self.is_bucket = algorithm == "token-bucket"
         self.is_concurrency = algorithm == "concurrency"
-        self.window_ms: int = window_ms or ttl_ms
+        self.window_ms: int = ttl_ms if self.is_concurrency else window_ms
         self.requests: int = limit["requests"]
         self.capacity: int = self.requests and (limit.get("burst") or self.requests)
         self._unit = self.window_ms if self.is_bucket else 1

@@ -53,7 +53,9 @@ class ServerError(OutageError):
 
 
 class RequestError(TallykeepError):
-    """The cluster rejected the request with a 4xx, such as for an unknown policy or a bad token."""
+    """The cluster rejected the request with a 4xx, such as for an unknown policy or a bad token, or
+    with 503 ``not_yet_supported``, for a feature that awaits an upgrade.
+    """
 
 
 class ProtocolError(TallykeepError):

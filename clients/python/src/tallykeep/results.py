@@ -78,13 +78,17 @@ class LimitDecision(_RetryTime):
     retry_after_ms: int | None = None
     balance: int | None = None
     soft: bool = False
-    """Whether the limit is soft. It then allows every request."""
+    """Whether the limit is soft and has no cap. It then allows every request."""
     would_deny: bool = False
     reason: Reason | None = None
     held: int | None = None
     """What open reservations hold of a metered limit, including the one that this call made."""
     skipped: bool = False
     """Whether the limit took no part in the decision. Such limits are listed last, as allowed."""
+    overage_cap: int | None = None
+    """The cap on a soft metered limit's overage in a period. ``remaining`` includes its rest."""
+    overage: int | None = None
+    """The overage that is billed in this period, if there is an ``overage_cap``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +123,8 @@ class Decision(_RetryTime):
     reason: Reason | None = None
     """Why the request was denied, or None if it was allowed. The cluster names the first that
     applies of ``"blocked"``, ``"insufficient_credits"``, ``"rate_limited"`` and
-    ``"open_reservations"``. A denial by the client's ``fallback`` has ``"outage"``.
+    ``"open_reservations"``. A denial by the client's ``fallback`` has ``"outage"``. A newer cluster
+    may name other reasons.
     """
 
 

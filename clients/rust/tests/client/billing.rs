@@ -6,8 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use tallykeep_client::{
-    Builder, Check, Client, Cost, Fallback, FeedPage, Filter, Limit, OnExpiry, Payment, Period,
-    Query, Reason,
+    Builder, Check, Client, Cost, Fallback, FeedPage, Filter, Limit, OnExpiry, Period, Query,
+    Reason,
 };
 
 use crate::fake::{FakeNode, Reply, dead_endpoint, problem};
@@ -64,17 +64,9 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
     assert!(!local.check(Check::new(ACME, "api")).await.unwrap().allowed);
     assert_eq!(read_totals(&local, ACME).await, [300, 7]);
     let refund = local.refund(ACME, "api", [("a", 230)], None).await.unwrap();
-    assert_eq!(
-        refund.metered["a"],
-        Payment {
-            allowance: 30,
-            credits: 200,
-            overage: 0,
-            expired: 0,
-            revoked: 200,
-            unrefunded: 0
-        }
-    );
+    let paid = refund.metered["a"];
+    assert_eq!((paid.allowance, paid.credits, paid.overage), (30, 200, 0));
+    assert_eq!((paid.expired, paid.revoked, paid.unrefunded), (0, 200, 0));
     assert_eq!(local.list_grants(ACME, "api").await.unwrap()["grants"], json!([]));
     assert_eq!(
         local.refund(ACME, "api", [("b", 2)], Some(start_ms - 1)).await.unwrap().refunded,

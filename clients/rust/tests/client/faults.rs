@@ -17,21 +17,17 @@ use crate::fake::{ALLOWED, End, FakeNode, ReceivedRequest, Reply, allow, dead_en
 use crate::wait::wait_for;
 
 const LIMIT: Limit = Limit::new(100, 60_000);
-const ALLOWED_DECISION: Decision = Decision {
-    allowed: true,
-    reason: None,
-    limit: 100,
-    remaining: 95,
-    reset_time_ms: 1_634_567_890_000,
-    retry_after_s: None,
-    retry_after_ms: None,
-    results: Vec::new(),
-    limits: Vec::new(),
-    balance: None,
-    would_deny: false,
-    counted: true,
-};
 const LONG: Duration = Duration::from_secs(60);
+
+fn allowed_decision() -> Decision {
+    let mut decision = Decision::default();
+    decision.allowed = true;
+    decision.limit = 100;
+    decision.remaining = 95;
+    decision.reset_time_ms = 1_634_567_890_000;
+    decision.counted = true;
+    decision
+}
 
 async fn node(
     respond: impl Fn(usize, &ReceivedRequest) -> Reply + Send + Sync + 'static,
@@ -71,7 +67,7 @@ async fn interrupted_request_is_retried_on_the_next_node_with_the_same_idempoten
         let client = client(&[&broken.endpoint, &healthy.endpoint], LONG);
         assert_eq!(
             client.check(Check::new("user-123", "login").limits(LIMIT)).await.unwrap(),
-            ALLOWED_DECISION
+            allowed_decision()
         );
         let (first, second) = (&broken.requests()[0], &healthy.requests()[0]);
         assert_eq!((first.method.as_str(), first.path.as_str()), ("POST", "/check/batch"));
@@ -141,7 +137,10 @@ async fn response_from_a_slow_node_is_accepted_after_the_request_was_hedged_to_o
     let late = node(|_, _| Reply::Delayed(Duration::from_millis(700), ALLOWED.to_owned())).await;
     let hanging = [node(|_, _| Reply::Hang).await, node(|_, _| Reply::Hang).await];
     let client = client(&[&late.endpoint, &hanging[0].endpoint, &hanging[1].endpoint], LONG);
-    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ALLOWED_DECISION);
+    assert_eq!(
+        client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(),
+        allowed_decision()
+    );
     assert_eq!(late.requests().len(), 1);
 }
 
@@ -184,10 +183,16 @@ async fn request_to_a_slow_node_is_hedged_and_the_node_is_then_avoided() {
     let (slow, healthy) = (node(|_, _| Reply::Hang).await, node(|_, _| allow()).await);
     let client = client(&[&slow.endpoint, &healthy.endpoint], LONG);
     let started = Instant::now();
-    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ALLOWED_DECISION);
+    assert_eq!(
+        client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(),
+        allowed_decision()
+    );
     assert!(started.elapsed() >= Duration::from_millis(200), "the request was hedged too early");
     assert_eq!(keys(&slow), keys(&healthy));
-    assert_eq!(client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(), ALLOWED_DECISION);
+    assert_eq!(
+        client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(),
+        allowed_decision()
+    );
     assert_eq!((slow.requests().len(), healthy.requests().len()), (1, 2));
 }
 
@@ -415,7 +420,7 @@ async fn request_that_gets_503_or_429_tries_other_nodes_before_waiting_for_retry
         let started = Instant::now();
         assert_eq!(
             client.check(Check::new("a", None).limits(LIMIT)).await.unwrap(),
-            ALLOWED_DECISION
+            allowed_decision()
         );
         assert!(started.elapsed() >= Duration::from_secs(1));
         assert_eq!((busy.requests().len(), other.requests().len()), (2, 1));
@@ -468,7 +473,7 @@ async fn transmission_and_proxy_errors_are_retried_but_rate_limit_denials_are_no
                 .check(Check::new("a", None).limits(LIMIT))
                 .await
                 .unwrap(),
-            ALLOWED_DECISION
+            allowed_decision()
         );
         assert_eq!(keys(&node).len(), 1);
     }

@@ -15,5 +15,6 @@ mod tls;
 mod unbilled;
 #[path = "../../../../tests/support/vectors.rs"]
 mod vectors;
+mod versions;
 mod wait;
 mod waiting;

@@ -53,6 +53,8 @@ fn describe(decision: &Decision) -> Value {
             "reason": limit.reason,
             "remaining": limit.remaining,
             "held": limit.held,
+            "overageCap": limit.overage_cap,
+            "overage": limit.overage,
             "skipped": limit.skipped,
         })
     };
