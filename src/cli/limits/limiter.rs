@@ -263,8 +263,9 @@ fn format_decision(decision: &Decision) -> String {
     }
     let heading = ["LIMIT", "ALLOWED", "REMAINING", "ALL AVAILABLE", "RETRY AFTER"];
     let rows = decision.limits.iter().map(|limit| {
-        let mut remaining = match limit.balance {
-            Some(1..) => format!("{} with credits", limit.remaining),
+        let mut remaining = match (limit.overage.zip(limit.overage_cap), limit.balance) {
+            (Some((used, cap)), _) => format!("{} (overage {used} of {cap})", limit.remaining),
+            (None, Some(1..)) => format!("{} with credits", limit.remaining),
             _ => format!("{} of {}", limit.remaining, limit.limit),
         };
         if let Some(held @ 1..) = limit.held {
