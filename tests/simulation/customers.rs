@@ -24,8 +24,9 @@ use tallykeep_machine::{
     SetPolicy, SetTerms, Settle, Settlement,
 };
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::error::Code;
 use tallykeep_primitives::limit::{Limit, OnExpiry};
-use tallykeep_primitives::terms::LimitChange;
+use tallykeep_primitives::terms::{LimitChange, OverageCap};
 
 use crate::clients::classify_error;
 use crate::environment::clock::MIDNIGHT_MS;
@@ -34,6 +35,7 @@ use crate::environment::world::{World, lock};
 use crate::history::Response;
 use crate::invariants::billing::{self, Charge};
 use crate::invariants::liveness::RECOVERY_TIMEOUT;
+use crate::invariants::versions::{self, Switch};
 
 pub const POLICY: &str = "models";
 const LIMIT: &str = "tokens";
@@ -67,6 +69,25 @@ pub struct BillingPlan {
 const PREPAID: BillingPlan = BillingPlan { name: "prepaid", allowance: 0, is_soft: false };
 const BASIC: BillingPlan = BillingPlan { name: "basic", allowance: 25, is_soft: false };
 const POSTPAID: BillingPlan = BillingPlan { name: "postpaid", allowance: 15, is_soft: true };
+static PLANS: [BillingPlan; 3] = [PREPAID, BASIC, POSTPAID];
+
+impl BillingPlan {
+    /// Builds the operation that stores this plan.
+    fn store(&self, overage_cap: Option<u64>) -> Operation {
+        let change = LimitChange {
+            requests: Some(self.allowance),
+            soft: Some(self.is_soft),
+            overage: overage_cap.map(|cap| OverageCap(Some(cap))),
+            ..LimitChange::default()
+        };
+        Operation::SetPlan(SetPlan {
+            namespace: namespace().id(),
+            type_: POLICY.to_owned(),
+            name: self.name.to_owned(),
+            limits: Some(BTreeMap::from([(LIMIT.to_owned(), change)])),
+        })
+    }
+}
 
 pub struct Customer {
     pub name: &'static str,
@@ -140,6 +161,13 @@ impl BillingClients {
         for _ in 0..CLIENTS {
             tasks.spawn(new_client().run(stop.clone()));
         }
+        if world.plan.has_upgrade {
+            let mut seller = new_client();
+            tasks.spawn(async move {
+                seller.cap_plans().await;
+                Vec::new()
+            });
+        }
         Self { operator, tasks, stop }
     }
 
@@ -170,6 +198,11 @@ impl BillingClients {
         timeout(RECOVERY_TIMEOUT, operator.commit_late_jobs()).await.map_err(|_| NO_RESPONSE)?;
         billing::check(&world, &hosts).await?;
         timeout(RECOVERY_TIMEOUT, operator.close_accounts()).await.map_err(|_| NO_RESPONSE)?;
+        if world.plan.has_upgrade {
+            timeout(RECOVERY_TIMEOUT, operator.spend_up_to_cap())
+                .await
+                .map_err(|_| NO_RESPONSE)??;
+        }
         billing::check(&world, &hosts).await
     }
 }
@@ -203,19 +236,7 @@ impl Client {
             revision: None,
             confirm: false,
         })];
-        for plan in [PREPAID, BASIC, POSTPAID] {
-            let change = LimitChange {
-                requests: Some(plan.allowance),
-                soft: Some(plan.is_soft),
-                ..LimitChange::default()
-            };
-            operations.push(Operation::SetPlan(SetPlan {
-                namespace,
-                type_: POLICY.to_owned(),
-                name: plan.name.to_owned(),
-                limits: Some(BTreeMap::from([(LIMIT.to_owned(), change)])),
-            }));
-        }
+        operations.extend(PLANS.iter().map(|plan| plan.store(None)));
         for customer in &CUSTOMERS {
             let terms = json!({
                 "type": POLICY,
@@ -255,6 +276,52 @@ impl Client {
             sleep(Duration::from_millis(self.rng.random_range(0..=THINK_MS_MAX))).await;
         }
         self.late_jobs
+    }
+
+    /// Adds a cap to all plans, including the hard ones, on which it must have no effect. The first request is retried
+    /// throughout the upgrade.
+    async fn cap_plans(&mut self) {
+        let cap = self.rng.random_range(0..=3 * COST_MAX);
+        for plan in &PLANS {
+            let outcome = self.send_until_resolved(plan.store(Some(cap))).await;
+            if matches!(outcome, Outcome::Rejected(_)) {
+                self.report_unexpected("a cap", &outcome);
+            }
+            if *lock(&self.world.switch) != Switch::Proposed {
+                self.world
+                    .violate(versions::INVARIANT, "a cap is stored before the switch".to_owned());
+            }
+        }
+        lock(&self.world.billing).overage_cap = Some(cap);
+    }
+
+    /// Checks that each customer can spend the remaining amount, and no more.
+    async fn spend_up_to_cap(&mut self) -> Result<(), String> {
+        let process = self.hosts.iter().find_map(Host::process).ok_or("no node is running")?;
+        for customer in &CUSTOMERS {
+            let remaining = billing::read_available(&process, customer).await?.remaining;
+            for cost in [remaining + 1, remaining].into_iter().filter(|cost| *cost > 0) {
+                let outcome =
+                    self.send_until_resolved(Operation::Check(customer.check(cost))).await;
+                let is_covered = cost <= remaining;
+                let at_ms = match outcome {
+                    Outcome::Checked(decision) if decision.limit_decision.allowed == is_covered => {
+                        decision.now_ms
+                    }
+                    other => {
+                        return Err(format!(
+                            "a debit of {cost} out of {remaining} returned {other:?}"
+                        ));
+                    }
+                };
+                if is_covered {
+                    lock(&self.world.billing)
+                        .account(customer)
+                        .record_debit(Charge { cost, at_ms }, true);
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn commit_late_jobs(&mut self) {
@@ -317,6 +384,7 @@ impl Client {
     async fn debit(&mut self, customer: &Customer) {
         let cost = self.rng.random_range(1..=COST_MAX);
         let operation = Operation::Check(customer.check(cost));
+        let is_capped = lock(&self.world.billing).overage_cap.is_some();
         let result = if self.rng.random_ratio(1, 4) {
             self.send_once(None, operation).await
         } else {
@@ -325,7 +393,8 @@ impl Client {
         let mut records = lock(&self.world.billing);
         match result {
             Ok(Outcome::Checked(decision)) if decision.limit_decision.allowed => {
-                records.account(customer).record_debit(Charge { cost, at_ms: decision.now_ms });
+                let charge = Charge { cost, at_ms: decision.now_ms };
+                records.account(customer).record_debit(charge, is_capped);
             }
             Ok(Outcome::Checked(_)) => records.count("denials"),
             Ok(other) => self.report_unexpected("a debit", &other),
@@ -488,6 +557,9 @@ impl Client {
                 Err(error) => Err(classify_error(&self.world, &error)),
             },
         };
+        if result == Err(Response::Unchanged(Code::NotYetSupported.as_str())) {
+            lock(&self.world.billing).count("caps-before-switch");
+        }
         let node = process.node.id();
         self.world.record_event(format_args!("billing at node {node}: {operation:?} {result:?}"));
         result

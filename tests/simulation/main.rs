@@ -4,7 +4,7 @@
 //! | path | contents |
 //! |---|---|
 //! | `environment/` | simulated machines, disks, network, clocks, randomness, witness and archive |
-//! | `faults/` | random faults, membership changes, and planted bugs that the simulation must detect |
+//! | `faults/` | random faults, membership changes, upgrades, and planted bugs that the simulation must detect |
 //! | `invariants/` | the invariants that every run must satisfy, one in each file |
 //! | `scenarios/` | tests that inject specific faults instead of random ones |
 //! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests, and the recorded responses |
@@ -66,7 +66,7 @@ fn invariants_hold_for_every_seed() {
 
 #[test]
 fn same_seed_reproduces_the_same_run() {
-    for seed in [1, 2] {
+    for seed in [2, 5] {
         let (first, second) = (many::run_in_child(seed, ""), many::run_in_child(seed, ""));
         assert!(first.number("events") > 1_000, "{}", first.failure());
         assert_eq!(first.values, second.values);

@@ -21,10 +21,10 @@ use crate::environment::world::{Violation, World, lock};
 use crate::environment::{entropy, outside, witness};
 use crate::faults::Faults;
 use crate::faults::planted::Planted;
-use crate::faults::{lasting, membership};
+use crate::faults::{lasting, membership, upgrade};
 use crate::history::Response;
 use crate::invariants::{
-    archived, billing, clocks, limits, linearizable, liveness, once, reserved, search,
+    archived, billing, clocks, limits, linearizable, liveness, once, reserved, search, versions,
 };
 use crate::{auditors, clients, workload};
 
@@ -155,6 +155,9 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     let network = Network::new(world.clone());
     let hosts = (1..=STANDBY).map(|id| Host::new(id, world.clone(), network.clone()));
     let hosts: Arc<Vec<Host>> = Arc::new(hosts.collect());
+    if world.plan.has_upgrade {
+        upgrade::pin_members(world, &hosts);
+    }
     for host in &*hosts {
         host.start().await;
     }
@@ -198,6 +201,7 @@ async fn run_phases(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
 
     let first =
         liveness::wait_for_service(world, &hosts).await.map_err(violates("service returns"))?;
+    versions::wait_for_switch(&hosts).await.map_err(violates(versions::INVARIANT))?;
     // The billing clients stop during the observation, so that waiting for them does not lengthen the run.
     let (stopped, ()) = tokio::join!(billing_clients.stop(), sleep(OBSERVATION_TIME));
     stopped.map_err(violates("service returns"))?;

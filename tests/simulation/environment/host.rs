@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -57,6 +57,7 @@ pub struct Host {
     is_enlisted: AtomicBool,
     /// Whether the process must stay down. [`Self::kill_and_hold`] sets this flag and [`Self::release`] clears it.
     is_held: AtomicBool,
+    version_max: AtomicU8,
     /// For each node id, how many times that node had changed its address when this machine was last configured.
     /// [`address`] converts the id and the count to the configured address.
     listed: Mutex<BTreeMap<u64, u64>>,
@@ -98,6 +99,7 @@ impl Host {
         );
         clone.disk.restore(self.disk.copy());
         *lock(&clone.listed) = lock(&self.listed).clone();
+        clone.set_version_max(self.version_max.load(Ordering::Relaxed));
         clone.enlist();
         clone
     }
@@ -120,6 +122,7 @@ impl Host {
             dir,
             is_enlisted,
             is_held,
+            version_max: AtomicU8::new(VERSION_MAX),
             listed,
             names,
             state,
@@ -140,6 +143,11 @@ impl Host {
     pub fn reconfigure(&self) {
         let listed = (1..=STANDBY).map(|id| (id, self.network.moves(id)));
         *lock(&self.listed) = listed.collect();
+    }
+
+    /// Sets the newest command version that the node supports from its next start on.
+    pub fn set_version_max(&self, version: u8) {
+        self.version_max.store(version, Ordering::Relaxed);
     }
 
     pub fn is_enlisted(&self) -> bool {
@@ -269,7 +277,7 @@ impl Host {
             election_max_ms: 450,
             snapshot_log_bytes: self.world.plan.snapshot_log_bytes,
             disk_reserve_bytes: 0,
-            version_max: VERSION_MAX,
+            version_max: self.version_max.load(Ordering::Relaxed),
             safeguards: Default::default(),
         }
     }

@@ -12,6 +12,7 @@ use crate::environment::disk::{Disk, DiskPart, LogDisk, LogWrite};
 use crate::environment::lifecycle::Lifecycle;
 use crate::environment::state_disk::ProcessState;
 use crate::environment::world::lock;
+use crate::invariants::versions;
 
 /// Implements [`LogStorage`] on a simulated disk.
 pub struct ProcessLog {
@@ -59,6 +60,10 @@ impl LogStorage for ProcessLog {
         for (index, entry) in entries {
             if next_index(&self.log()).is_some_and(|next| next != index) {
                 return Err(invalid_index(index));
+            }
+            let world = &self.disk.world;
+            if let Err(error) = lock(&world.switch).record(&entry) {
+                world.violate(versions::INVARIANT, format!("entry {index}: {error}"));
             }
             self.write(LogWrite::Append(index, entry))?;
         }

@@ -26,6 +26,7 @@ use crate::invariants::leaders::Leaders;
 use crate::invariants::replicas::Replicas;
 use crate::invariants::settings::InitialSettings;
 use crate::invariants::trees::Trees;
+use crate::invariants::versions::Switch;
 
 /// The shared state of one simulation run.
 pub struct World {
@@ -39,6 +40,7 @@ pub struct World {
     pub replicas: Mutex<Replicas>,
     pub leaders: Mutex<Leaders>,
     pub initial_settings: Mutex<InitialSettings>,
+    pub switch: Mutex<Switch>,
     pub trees: Mutex<Trees>,
     pub secrets: Mutex<Secrets>,
     pub outages: Mutex<Outages>,
@@ -79,6 +81,8 @@ pub struct Plan {
     pub distance: Duration,
     /// Whether the cluster has a standby at another site.
     pub has_standby: bool,
+    /// Whether the cluster starts at the previous command version, is upgraded during the faults, and then caps overage.
+    pub has_upgrade: bool,
     /// Whether the run also tests the signing, witnessing and erasure of audit logs.
     pub has_evidence: bool,
     /// The age at which audit entries move to the archive. `None` disables both archiving and expiry.
@@ -113,6 +117,7 @@ impl World {
             node_with_retention: rng.random_range(1..=NODES),
             distance: Duration::from_millis(if seed % 3 == 2 { 5 } else { 0 }),
             has_standby: seed % 5 >= 3,
+            has_upgrade: seed % 7 >= 5,
             has_evidence: seed % 4 == 2,
             retention_ms: (seed % 8 == 2).then(|| rng.random_range(3_000..=10_000)),
         };
@@ -127,6 +132,7 @@ impl World {
             replicas: Mutex::default(),
             leaders: Mutex::default(),
             initial_settings: Mutex::default(),
+            switch: Mutex::default(),
             trees: Mutex::default(),
             secrets: Mutex::default(),
             outages: Mutex::default(),

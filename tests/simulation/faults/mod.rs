@@ -5,6 +5,7 @@ pub mod directories;
 pub mod lasting;
 pub mod membership;
 pub mod planted;
+pub mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use crate::environment::network::Network;
 use crate::environment::world::World;
 use crate::faults::directories::{DirectoryFault, Operator};
 use crate::faults::membership::Plan;
+use crate::faults::upgrade::Upgrade;
 
 const HOUR_MS: i64 = 60 * 60 * 1000;
 
@@ -61,6 +63,11 @@ impl Faults {
     /// Injects faults for the planned duration, then heals them all. Returns whether the membership may have changed.
     pub async fn run(mut self) -> bool {
         let until = self.world.now() + self.world.plan.fault_phase;
+        let mut upgrade = if self.world.plan.has_upgrade {
+            Upgrade::plan(&self.world, self.enlisted(), &mut self.rng)
+        } else {
+            Upgrade::default()
+        };
         while self.world.now() < until {
             self.sleep(50, self.world.plan.fault_interval_ms_max).await;
             match self.rng.random_range(0..100) {
@@ -76,12 +83,18 @@ impl Faults {
                 63..70 => self.reset_connections(),
                 70..77 => self.shift_clocks(),
                 77..82 => self.slow_disk(),
+                // Without its last old member, the cluster would switch, and rightly reject the nodes that roll back.
+                82..86 if !upgrade.is_finished() => {}
                 82..86 => self.change_members(),
                 86..89 => self.wipe(),
                 89..92 => self.corrupt_directory(),
                 92..95 => self.roll_back().await,
                 95..98 => self.relocate(),
                 _ => self.clone_machine().await,
+            }
+            while upgrade.is_step_due(self.world.now()) {
+                self.sleep(50, 300).await;
+                upgrade.take_step(&self.world, &self.hosts).await;
             }
         }
         self.healing_tasks.shutdown().await;

@@ -6,7 +6,9 @@
 //! - A period's total is what the allowance and credits paid, plus the overage.
 //! - Credits are conserved: each one is in the balance, has paid for usage, has an expiry entry, or was revoked.
 //! - A customer whose grants are all revoked has no credits.
-//! - Once all reservations have ended, the customer can spend the whole balance and the unused allowance.
+//! - Once all reservations have ended, the customer can spend the whole balance and the unused allowance, and on a
+//!   soft plan the rest of the cap.
+//! - Only commits, and debits that were sent before the cap was set, take the overage beyond the cap.
 //!
 //! These rules hold for any order of the requests, so the checks need no model of the state machine.
 
@@ -35,7 +37,7 @@ use crate::invariants::reserved::StoredReservations;
 pub const INVARIANT: &str = "bills match the acknowledged requests";
 
 /// The billing situations that the simulation must cover. Each must occur in at least one run of the default seeds.
-pub const REQUIRED_CASES: [&str; 23] = [
+pub const REQUIRED_CASES: [&str; 24] = [
     "statements",
     "corrected-statements",
     "periods-using-credits",
@@ -45,6 +47,7 @@ pub const REQUIRED_CASES: [&str; 23] = [
     "accounts-paying-with-expired-credits",
     "exactly-checked-accounts",
     "denials",
+    "caps-before-switch",
     "releases",
     "renewals",
     "abandoned-reservations",
@@ -67,6 +70,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub struct BillingRecords {
     accounts: BTreeMap<&'static str, ExpectedAccount>,
+    /// The cap of all plans, once the cluster has acknowledged it.
+    pub overage_cap: Option<u64>,
     /// How often each of the [`REQUIRED_CASES`] has occurred.
     pub cases: BTreeMap<String, u64>,
 }
@@ -84,6 +89,8 @@ pub struct ExpectedAccount {
     /// response. They must be billed, but their period is unknown.
     pub undated_cost: u64,
     debited: [u64; 2],
+    /// The part of `debited` that was sent before the cap was acknowledged.
+    debited_without_cap: [u64; 2],
     committed: [u64; 2],
     refunded: [u64; 2],
     returned_credits: u64,
@@ -127,7 +134,10 @@ impl ExpectedAccount {
         }
     }
 
-    pub fn record_debit(&mut self, charge: Charge) {
+    pub fn record_debit(&mut self, charge: Charge, is_capped: bool) {
+        if !is_capped {
+            self.debited_without_cap[period_index(charge.at_ms)] += charge.cost;
+        }
         self.debited[period_index(charge.at_ms)] += charge.cost;
         self.refundable.push(charge);
     }
@@ -176,12 +186,13 @@ pub async fn check(world: &World, hosts: &[Host]) -> Result<(), String> {
         let expired = sum_expiry_entries(&process, customer).await?;
 
         let mut records = lock(&world.billing);
+        let cap = records.overage_cap;
         let expected = records.account(customer);
         let describe = |error| format!("{}: {error}\n{expected:?}\n{periods:?}", customer.name);
-        check_usage(customer, expected, &periods).map_err(describe)?;
+        check_usage(customer, cap, expected, &periods).map_err(describe)?;
         let credits = sum_credits(&periods).map_err(describe)?;
         check_credits(expected, &periods, credits, expired).map_err(describe)?;
-        check_balance(customer, credits.closing, &periods, available).map_err(describe)?;
+        check_balance(customer, cap, credits.closing, &periods, available).map_err(describe)?;
 
         let is_exact = expected.unknown_cost == 0;
         let has_drawn_expired = credits.returned > expected.returned_credits;
@@ -203,6 +214,7 @@ pub async fn check(world: &World, hosts: &[Host]) -> Result<(), String> {
 /// Checks the usage of each billing period, including later corrections, against the acknowledged requests.
 fn check_usage(
     customer: &Customer,
+    cap: Option<u64>,
     expected: &ExpectedAccount,
     periods: &[Period],
 ) -> Result<(), String> {
@@ -232,9 +244,13 @@ fn check_usage(
         expect_equal("the sum of the total's parts", paid, statement.total)?;
 
         let mut overage_max = total.saturating_sub(plan.allowance);
+        let committed = expected.committed[index] + expected.undated_cost;
         if !plan.is_soft {
             // Under a hard limit, only the commit of a reservation can cause overage. A debit would be denied instead.
-            overage_max = overage_max.min(expected.committed[index] + expected.undated_cost);
+            overage_max = overage_max.min(committed);
+        } else if let Some(cap) = cap {
+            let without_cap = expected.debited_without_cap[index] + expected.unknown_cost;
+            overage_max = overage_max.min(cap.max(without_cap) + committed);
         }
         if !(0..=overage_max.cast_signed()).contains(&statement.overage) {
             return Err(format!("the overage of period {index} is outside 0..={overage_max}"));
@@ -296,18 +312,28 @@ fn check_credits(
     Ok(())
 }
 
-/// Checks that the whole balance and the unused allowance are available to spend. This detects reserved costs that were
-/// never released.
+/// Checks that the whole balance, the unused allowance and the rest of the cap are available to spend. This detects
+/// reserved costs that were never released.
 fn check_balance(
     customer: &Customer,
+    cap: Option<u64>,
     balance: u64,
     periods: &[Period],
     available: LimitDecision,
 ) -> Result<(), String> {
     let current_total = periods.get(1).map_or(0, |period| period.statement.total.cast_unsigned());
     let unused_allowance = customer.plans[1].allowance.saturating_sub(current_total);
+    let overage = periods.get(1).map_or(0, |period| period.statement.overage.cast_unsigned());
+    let cap = cap.filter(|_| customer.plans[1].is_soft);
+    let rest_of_cap = cap.map_or(0, |cap| cap.saturating_sub(overage));
+    let reported = available.overage.map(|overage| (overage.cap, overage.used));
+    expect_equal("the cap with its overage", reported, cap.map(|cap| (cap, overage)))?;
     expect_equal("the balance", available.balance, Some(balance))?;
-    expect_equal("the remaining amount", available.remaining, balance + unused_allowance)
+    expect_equal(
+        "the remaining amount",
+        available.remaining,
+        balance + unused_allowance + rest_of_cap,
+    )
 }
 
 fn expect_equal<T: Debug + PartialEq>(name: &str, actual: T, expected: T) -> Result<(), String> {
@@ -383,7 +409,10 @@ async fn wait_for_statement(process: &Process, customer: &Customer) -> Result<Ve
 }
 
 /// Sends a zero-cost check to read the customer's balance and remaining limit.
-async fn read_available(process: &Process, customer: &Customer) -> Result<LimitDecision, String> {
+pub async fn read_available(
+    process: &Process,
+    customer: &Customer,
+) -> Result<LimitDecision, String> {
     let result = process.proposer.check(None, customer.check(0)).await;
     let outcome = result.map_err(|error| error.message)?.outcome;
     let Outcome::Checked(decision) = outcome else {

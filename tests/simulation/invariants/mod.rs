@@ -14,3 +14,4 @@ pub mod reserved;
 pub mod search;
 pub mod settings;
 pub mod trees;
+pub mod versions;
