@@ -41,6 +41,8 @@ export function describeOptions(limit) {
     alertPercents?.length && `alerts at ${alertPercents.join("% and ")}%`,
     alertRemaining?.length && `alerts at ${alertRemaining.map(formatCount).join(" and ")} remaining`,
     { true: "soft", false: "hard" }[limit.soft],
+    Number.isInteger(limit.overage) && `overage capped at ${formatCount(limit.overage)}`,
+    limit.overage === "unlimited" && "no overage cap",
   ];
   return options.filter(Boolean).join(", ");
 }
@@ -100,7 +102,7 @@ export function parseLimit({ rule, name }) {
     limit.windowMs += number * SYNTAX_UNITS_MS[unit];
   }
   for (const [key, value] of options.map((option) => option.split("="))) {
-    if (key === "burst") limit.burst = Number(value);
+    if (key === "burst" || key === "overage") limit[key] = Number(value);
     else if (key === "timezone") limit.timeZone = value;
     else if (key === "anchor" && /^\d+$/.test(value)) limit.anchorDay = Number(value);
     else if (key === "anchor") limit.anchorTime = Date.parse(value);

@@ -8,6 +8,7 @@ const ADVICE = {
   unreachable: "The node may be shutting down, or the network may be down. The page retries automatically.",
   no_leader:
     "Without a leader that reaches a majority of the nodes, nothing can be read or written. The cluster view shows which nodes are unreachable.",
+  not_yet_supported: 'Nothing was changed. Run "tallykeep status" to see what the upgrade waits for.',
   overloaded: "The node is overloaded. Try again in a moment, or use another node.",
   insufficient_storage: "Too many nodes are low on disk space. Free space on them; writes then resume automatically.",
   revision_changed: "Another user has changed or created it. The page now shows the current version.",

@@ -18,7 +18,10 @@ const DENIAL_WARNING_MS = 3_600_000;
 /** Returns the most that a limit allows at once. The node reports it only for the limits of policies. */
 const capacity = (count) => count.limit ?? parseLimit(count).burst ?? parseLimit(count).requests;
 const remainder = (count) => count.remaining ?? Math.max(0, capacity(count) - count.count);
-const isDenying = (count) => count.remaining === 0 && !parseLimit(count).soft;
+/** The node reports a cap only where it has an effect, which is on a soft limit. */
+const isCapped = (count) => count.overageCap !== undefined;
+const isEnforced = (count) => !parseLimit(count).soft || isCapped(count);
+const isDenying = (count) => count.remaining === 0 && isEnforced(count);
 const quoteLimit = (count) => `“${escapeText(describeRate(parseLimit(count)))}”`;
 
 function numberColumn(title, key = title.toLowerCase()) {
@@ -62,7 +65,7 @@ export function customerCard(found, status, done, signal) {
     decisionBanner(found),
     limiter.limits.length > 0 && countsTable(limiter.limits),
     periods.filter(({ status, credits }) => status === "open" && credits).map(creditsLine),
-    denials.length > 0 && denialsTable(denials),
+    denials.length > 0 && denialsTable(denials, limiter.limits),
     terms.length > 0 && termsTable(terms, (term) => removeTerm(rule, term, status, done)),
     names.map((name) => daysChart(name, periodsOf(name), signal)),
     credits.length > 0 && creditsTable(credits, (grant) => confirmRevoke(rule, grant, status, done)),
@@ -78,15 +81,17 @@ function decisionBanner(found) {
   const explain = (counts) => counts.flatMap((count) => explainDenial(count, found.credits));
   if (isDenied(found)) return banner("bad", "Denied.", explain(limiter.limits.filter(isDenying)));
   const full = limiter.limits.filter((count) => remainder(count) === 0);
-  const own = full.filter((count) => !parseLimit(count).soft);
+  const own = full.filter(isEnforced);
   if (own.length > 0) return banner("warn", "Denied if a check specifies this limit.", explain(own));
   const recent = denials.filter(({ lastTime }) => limiter.now - lastTime < DENIAL_WARNING_MS);
   const denial = recent.find(({ wouldDeny }) => !wouldDeny);
-  if (denial)
-    return banner("warn", "Recently denied.", "Last request, ", timeTag(denial.lastTime), ": ", describeDenial(denial));
+  if (denial) {
+    const reason = describeDenial(denial, limiter.limits);
+    return banner("warn", "Recently denied.", "Last request, ", timeTag(denial.lastTime), ": ", reason);
+  }
   if (full.length > 0 || recent.length > 0) return banner("warn", "Allowed because a limit is soft.", explain(full));
   // The next cost is unknown, so an identifier is never green.
-  const condition = "A check or reservation is denied if it costs more than what remains of a limit that is not soft.";
+  const condition = "A check or reservation is denied if it costs more than what remains of a hard or capped limit.";
   return banner("neutral", "Within all limits.", condition);
 }
 
@@ -95,9 +100,15 @@ function explainDenial(count, credits) {
   const name = quoteLimit(count);
   if (count.algorithm === "concurrency") return `Open reservations hold all of the limit ${name}. `;
   const reset = count.resetTime ? ["It resets ", timeTag(count.resetTime), ". "] : [];
-  if (count.balance === undefined) return [`The limit ${name} is used up. `, ...reset];
   const isAllowanceHeld = count.count - count.held < count.limit;
-  const isHeld = count.held > 0 && (isAllowanceHeld || credits.some(({ limit }) => limit === count.name));
+  const isCapHeld = isCapped(count) && count.overage < count.overageCap;
+  const isHeld = count.held > 0 && (isAllowanceHeld || isCapHeld || credits.some(({ limit }) => limit === count.name));
+  if (isCapped(count)) {
+    const cap = `its overage cap of ${formatCount(count.overageCap)}`;
+    if (isHeld) return [`Open reservations hold the rest of the limit ${name}, up to ${cap}. `, ...reset];
+    return [`The limit ${name} has reached ${cap}. `, ...reset];
+  }
+  if (count.balance === undefined) return [`The limit ${name} is used up. `, ...reset];
   if (isHeld) return [`Open reservations hold the rest of the allowance ${name} and of any credits. `, ...reset];
   return [`The allowance ${name} is used up, and no credits remain. `, ...reset];
 }
@@ -109,9 +120,11 @@ function countsTable(counts) {
     return [safeText(describeRate(limit)), h("div", { class: "note" }, notes.filter(Boolean).join(", "))];
   };
   const usage = (count) => usageBar(count.count, capacity(count), count.balance || parseLimit(count).soft);
+  const overage = (count) => (isCapped(count) ? usageBar(count.overage, count.overageCap, !isDenying(count)) : NONE);
   return staticTable("Limits", counts, [
     { title: "Limit", cell: describe },
     { title: "Used", kind: "wide", cell: usage },
+    ...(counts.some(isCapped) ? [{ title: "Overage", kind: "wide", cell: overage }] : []),
     numberColumn("Held"),
     numberColumn("Credits", "balance"),
     { title: "Remaining", kind: "number", cell: (count) => formatCount(remainder(count)) },

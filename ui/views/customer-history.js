@@ -14,17 +14,20 @@ const REASONS = {
   rate_limited: "Rate limit reached",
   open_reservations: "Open reservations hold the rest",
 };
+const CAP_REASON = "Insufficient allowance, credits and capped overage";
 
-/** Describes why requests were denied, with the figures of the last one. */
-export function describeDenial({ reason, limit, cost, remaining }) {
+/** Describes why requests were denied, with the figures of the last one. `counts` are the limiter's limits. */
+export function describeDenial({ reason, limit, cost, remaining }, counts) {
   if (reason === "blocked") return `${REASONS.blocked}.`;
   const name = limit === null ? "" : ` for “${escapeText(limit)}”`;
-  return `${REASONS[reason]}${name}: it cost ${formatCount(cost)}, and ${formatCount(remaining)} remained.`;
+  const isCapped = counts.some((count) => count.name === limit && count.overageCap !== undefined);
+  const cause = isCapped && reason === "insufficient_credits" ? CAP_REASON : REASONS[reason];
+  return `${cause}${name}: it cost ${formatCount(cost)}, and ${formatCount(remaining)} remained.`;
 }
 
 /** Renders the denials of one limiter, as `/admin/denials` lists them. */
-export function denialsTable(denials) {
-  const reason = (one) => (one.wouldDeny ? "Allowed, because the limit is soft. " : "") + describeDenial(one);
+export function denialsTable(denials, counts) {
+  const reason = (one) => (one.wouldDeny ? "Allowed, because the limit is soft. " : "") + describeDenial(one, counts);
   return staticTable("Recent denials", denials, [
     { title: "Last (UTC)", kind: "brief", cell: ({ lastTime }) => exactTimeTag(lastTime) },
     { title: "Reason", cell: reason },

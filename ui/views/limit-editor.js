@@ -36,6 +36,7 @@ function limitFields(limit) {
     field("Or anchor time (UTC)", h("input", { name: "anchorTime", type: "datetime-local", step: 1, value: anchor })),
     field("Metered", h("input", { name: "metered", type: "checkbox", checked: limit.metered })),
     field("Soft", h("input", { name: "soft", type: "checkbox", checked: limit.soft })),
+    field("Overage cap, if soft", numberInput("overage", limit.overage, { min: 0, placeholder: "unlimited" })),
     alertFields(limit),
     button("Remove", () => group.remove(), "quiet"),
   );
@@ -81,6 +82,7 @@ export function readLimits(editor) {
     anchorTime: read(inputs.anchorTime, (time) => Date.parse(`${time}Z`)),
     metered: inputs.metered.checked,
     soft: inputs.soft.checked,
+    overage: read(inputs.overage, Number),
     ...readAlerts(inputs),
   }));
 }

@@ -7,7 +7,8 @@ import { escapeText, formatCount } from "../format.js";
 import { parseLimit } from "../limits.js";
 import { alertFields, limitEditor, readAlerts, readLimits } from "./limit-editor.js";
 
-const MODES = Object.entries({ "": "Unchanged", false: "Hard: can deny", true: "Soft: never denies" });
+const MODES = Object.entries({ "": "Unchanged", false: "Hard: can deny", true: "Soft: can be exceeded" });
+const CAP_ATTRIBUTES = { pattern: "unlimited|\\d{1,16}", title: "A number, or unlimited to remove the cap" };
 
 export function policyPath({ binding, type }, confirm) {
   return withQuery(`admin/policies/${encodePath(type)}`, { binding, confirm });
@@ -56,6 +57,11 @@ export function deletePolicy(policy, status, done) {
 const futureTime = (label, ms) => field(label, timeInput("time", ms, Date.now()));
 const readNumber = (input) => (input?.value ? input.valueAsNumber : undefined);
 
+function readCap(input) {
+  if (!input?.value) return undefined;
+  return input.value === "unlimited" ? input.value : Number(input.value);
+}
+
 // The form of a term has a `title`, `fields` that show the stored value, and `read`, which returns the request fields.
 
 function planForms({ plan: current, pendingPlan: next }, plans) {
@@ -99,11 +105,16 @@ function overrideForm({ key, algorithm, metered }, change) {
     field("Amount", numberInput("requests", change.requests, { min: 0 })),
     algorithm === "token-bucket" && field("Burst", numberInput("burst", change.burst)),
     field("Mode", select({ name: "soft" }, MODES, String(change.soft))),
+    metered && field("Overage cap, if soft (a number, or unlimited)", textInput("cap", change.overage, CAP_ATTRIBUTES)),
     ...(metered ? alertFields(change) : []),
     futureTime("Until, in your local time (optional)", change.expiresTime),
   ];
   function read(inputs) {
-    const amounts = { requests: readNumber(inputs.requests), burst: readNumber(inputs.burst) };
+    const amounts = {
+      requests: readNumber(inputs.requests),
+      burst: readNumber(inputs.burst),
+      overage: readCap(inputs.cap),
+    };
     const soft = inputs.soft.value ? inputs.soft.value === "true" : undefined;
     return { overrides: { [key]: { ...amounts, soft, ...readAlerts(inputs), expiresTime: readTime(inputs.time) } } };
   }

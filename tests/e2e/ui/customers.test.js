@@ -338,7 +338,7 @@ test("each customer setting, such as a plan or an override, can be set and remov
   await expectNewTerm("Pending plan", `basic, from ${utc}`);
   await submit("Override of 1m", { Burst: "20", Until: local });
   await expectNewTerm("Override of 1m", `bursts of up to 20, until ${utc}`);
-  await submit("Override of calls", { Mode: "Soft: never denies", "(%)": "none", "(remaining)": "0, 2" });
+  await submit("Override of calls", { Mode: "Soft: can be exceeded", "(%)": "none", "(remaining)": "0, 2" });
   await expectNewTerm("Override of calls", "alerts at 0 and 2 remaining, soft, no percentage alerts, until removed");
   await submit("Block");
   await expectNewTerm("Block", "until removed");
