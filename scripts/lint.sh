@@ -33,7 +33,6 @@ run biome ci --error-on-warnings
 run shfmt --indent 2 --case-indent --diff "${shell[@]}"
 run shellcheck --external-sources "${shell[@]}"
 run actionlint .github/workflows/*.yml
-run git apply --check tests/e2e/upgrade/next.patch
 run mdbook build
 run cargo-deny --locked check bans licenses sources
 # Fetch the advisory database in a separate step, so that a network failure is not reported as an advisory.

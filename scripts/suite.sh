@@ -36,7 +36,7 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|soak|year|disaster)$ ]] ||
+[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [[ ! $suite =~ ^(helm|volume|soak)$ ]] || need_program release
@@ -70,6 +70,11 @@ case $suite in
     npm_install clients/js
     install_python_client
     pytest_in flood "$@"
+    ;;
+  upgrade)
+    source tests/e2e/upgrade/previous.sh
+    npm_install clients/js
+    pytest_in upgrade "$@"
     ;;
   conformance)
     npm_install clients/js

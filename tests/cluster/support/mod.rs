@@ -299,11 +299,6 @@ impl TestCluster {
         self.node(id).start(environment);
     }
 
-    /// Replaces a node's binary with `program`. The change takes effect when the node next starts.
-    pub fn install(&mut self, id: u64, program: &OsStr) {
-        self.node(id).program = program.into();
-    }
-
     /// Starts all nodes except the spares, and waits until they are ready. Panics if one of them is
     /// already running.
     pub async fn start_all(&mut self) {

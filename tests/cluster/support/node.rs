@@ -20,7 +20,6 @@ const TAIL_LINES: usize = 60;
 pub(super) struct Node {
     pub(super) id: u64,
     pub(super) config: PathBuf,
-    pub(super) program: PathBuf,
     data: PathBuf,
     log: PathBuf,
     child: Option<Child>,
@@ -33,7 +32,7 @@ impl Node {
         let path = dir.join(format!("node{id}.toml"));
         fs::write(&path, config).expect("a file in a temporary directory");
         let (data, log) = (dir.join(format!("data{id}")), dir.join(format!("node{id}.log")));
-        Self { id, config: path, program: PROGRAM.into(), data, log, child: None, is_paused: false }
+        Self { id, config: path, data, log, child: None, is_paused: false }
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -44,7 +43,7 @@ impl Node {
     pub(super) fn start(&mut self, environment: &[(&str, &OsStr)]) {
         assert!(self.child.is_none(), "node {} is already running", self.id);
         let log = File::options().create(true).append(true).open(&self.log).expect("a log");
-        let child = prepare_command(&self.program)
+        let child = tallykeep()
             .args(["serve", "--config"])
             .arg(&self.config)
             .envs(environment.iter().copied())
@@ -153,14 +152,10 @@ fn signal(process: u32, name: &str) {
     assert!(sent.expect("a shell").success(), "SIG{name} was not sent");
 }
 
+/// Returns a command for the built binary. Removes `TALLYKEEP_*` variables that could leak in from
+/// the developer's shell.
 fn tallykeep() -> Command {
-    prepare_command(Path::new(PROGRAM))
-}
-
-/// Returns a command for `program`. Removes `TALLYKEEP_*` variables that could leak in from the
-/// developer's shell.
-fn prepare_command(program: &Path) -> Command {
-    let mut command = Command::new(program);
+    let mut command = Command::new(PROGRAM);
     command
         .env_remove("TALLYKEEP_CA")
         .env_remove("TALLYKEEP_DATA")

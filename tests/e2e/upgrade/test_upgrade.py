@@ -1,0 +1,275 @@
+"""Follows docs/operations/upgrade.md from the previous release to the working tree, while the
+clients of both releases sell calls."""
+
+import gzip
+import json
+import time
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from deployment import NEW, OLD, POLL_S, Deployment
+from sellers import TOKENS_PER_SALE, Load, start_sellers
+from tallykeep_testing.installed import installed_cluster
+from tallykeep_testing.wait import wait_for
+
+VOTERS = [1, 2, 3]
+STANDBY = 4
+NODES = [*VOTERS, STANDBY]
+STATUS = "status --wait-ready 60s"
+POLICY = "policy put models minute=100000/1m tokens=0/month,metered"
+# These commands set a cap in a policy, a plan and an override.
+CAPS = [
+    f"{POLICY},overage=500",
+    "plans put models capped tokens=100,soft,overage=50",
+    "terms override models acme tokens=overage=400",
+]
+# Both releases must print the same output for these commands, unless it contains a cap.
+INSPECTIONS = [
+    "policy list",
+    "policy get models",
+    "plans list models",
+    "terms list models",
+    "terms show models acme",
+    "grants list",
+    "usage",
+    "objects limiter models:acme --binding RATE_LIMITER",
+    "settings show",
+    "query",
+]
+
+
+@pytest.fixture
+def site():
+    with installed_cluster(len(VOTERS), **OLD.settings) as cluster:
+        cluster.add_standby()
+        site = Deployment(cluster)
+        yield site
+        # pytest shows this output only after a failure.
+        for node in NODES:
+            print(f"Node {node}:", *site.read_log(node).splitlines()[-30:], sep="\n")
+
+
+@pytest.fixture
+def sellers(site):
+    url = site.cluster.create_token("check", "billing", "read", options=["--connection-string"])
+    with start_sellers(url) as sellers:
+        yield sellers
+
+
+def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
+    assert OLD.number != NEW.number
+    load = Load(sellers)
+    open_shop(site, sellers)
+    jobs = [seller.call("reserve", "acme", 100) for seller in sellers]
+    site.run(OLD, f"backup {site.folder}/old.tar")
+    check_before_switch(site, "installed")
+
+    for node in NODES:
+        site.set_version_max(node)
+    with load:
+        install(site, load, NEW, [1, STANDBY])
+        cause_faults(site, load, 1)
+        install(site, load, NEW, [2])
+        cause_faults(site, load, 3)
+    check_before_switch(site, "mixed")
+    with load:
+        install(site, load, NEW, [3])
+    check_before_switch(site, "upgraded")
+    site.run(NEW, f"backup {site.folder}/new.tar")
+
+    with load:
+        install(site, load, OLD, NODES)
+    check_before_switch(site, "rolled-back")
+
+    with load:
+        upgrade_for_good(site, load)
+    check_old_release_refuses_data(site)
+    check_sales(site, load)
+    check_earlier_jobs(site, sellers, jobs)
+    check_caps(site, sellers)
+    site.assert_equal_state()
+    check_restore(site, NEW, "old.tar")
+    check_restore(site, OLD, "new.tar")
+    check_evidence(site)
+
+
+def open_shop(site, sellers):
+    """Creates the archive, the customers, and a first statement with its receipt."""
+    (site.folder / "archive").mkdir()
+    site.run(OLD, f"settings set --archive file://{site.folder}/archive")
+    (site.folder / "keys").write_text(site.fetch(1, "/ledger/tlog/policy"))
+    site.run(OLD, POLICY)
+    site.run(NEW, "plans put models pro tokens=100,soft")
+    for seller in sellers:
+        sign_up(site, seller.name, "pro", credits=20)
+    sign_up(site, "acme", "pro", credits=1000)
+    assert sellers[0].call("check", "acme", 400) == "allowed"
+    assert close_period(site, "acme") == (100, 300, 0)
+    site.run(OLD, f"usage acme --receipts {site.folder}/receipts-old")
+
+
+def sign_up(site, customer, plan, credits):
+    # Unlike a calendar month, this period cannot end during the test.
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    site.run(OLD, f"terms billing-period models {customer} --anchor {yesterday:%F}")
+    site.run(OLD, f"terms plan models {customer} {plan}")
+    site.run(NEW, f"grants create models {customer} tokens {credits} --grant-id payment")
+
+
+def close_period(site, customer):
+    """Ends the customer's billing period, and returns the split of its statement."""
+    site.run(
+        OLD, f"terms billing-period models {customer} --anchor {datetime.now(UTC):%FT%TZ} --yes"
+    )
+    usage = json.loads(site.fetch(1, f"/usage?identifier={customer}&status=closed"))
+    return split(max(usage["periods"], key=lambda period: period["endTime"]))
+
+
+def split(period):
+    return period["paidByAllowance"], period["paidByCredits"], period["overage"]
+
+
+def install(site, load, release, nodes):
+    """Restarts `nodes` with `release`, one at a time, ending with the leader."""
+    leader = site.cluster.leader()
+    for node in sorted(nodes, key=lambda node: node == leader):
+        site.stop(node)
+        site.start(node, release)
+        load.wait_for_sales()
+
+
+def cause_faults(site, load, node):
+    """Rebuilds `node` from a leader of the other release, and then kills the leader."""
+    assert [voter for voter in VOTERS if site.releases[voter] is site.releases[node]] == [node]
+    site.rebuild(node)
+    load.wait_for_sales()
+    site.crash(site.cluster.leader())
+    load.wait_for_sales()
+
+
+def check_before_switch(site, stage):
+    assert site.read_versions() == {site.old_version}
+    check_caps_are_rejected(site)
+    for line in INSPECTIONS:
+        assert site.run(OLD, line).stdout == site.run(NEW, line).stdout, line
+    releases = {node["id"]: node["release"] for node in site.read_status(NEW)["nodes"]}
+    assert releases == {node: release.number for node, release in site.releases.items()}
+    archive_entry(site, stage)
+    site.assert_equal_state()
+
+
+def check_caps_are_rejected(site):
+    for line in CAPS:
+        assert "overage" in site.run(OLD, line, codes=(2,)).stderr
+        for node in (1, 3):
+            error = site.run(NEW, line, codes=(3, 4), node=node).stderr
+            assert ("overage" if site.releases[node] is OLD else "not_yet_supported") in error
+    for path in ("/admin/policies", "/admin/policies/models/terms"):
+        assert "overage" not in site.fetch(1, path)
+
+
+def archive_entry(site, id):
+    """Imports an entry of a past day, and waits until the leader has archived it."""
+    time_ms = round((time.time() - timedelta(days=2).total_seconds()) * 1000)
+    entry = {"id": f"entry-{id}", "timestamp": time_ms, "type": "shop", "action": "sale"}
+    (site.folder / "entry.json").write_text(json.dumps({"entries": [entry]}))
+    site.run(OLD, f"import {site.folder}/entry.json")
+
+    def is_archived():
+        segments = site.folder.glob("archive/**/*.gz")
+        return any(entry["id"].encode() in gzip.decompress(one.read_bytes()) for one in segments)
+
+    wait_for(f"{entry['id']} is archived", is_archived, interval_s=POLL_S)
+
+
+def upgrade_for_good(site, load):
+    """The standby alone delays the switch: first with its release, and then with `version_max`."""
+    for node in VOTERS:
+        site.remove_version_max(node)
+    for nodes, reason in [(VOTERS, f"runs {OLD.number}"), ([STANDBY], "sets version_max")]:
+        install(site, load, NEW, nodes)
+        assert site.read_versions() == {site.old_version}
+        for release in (OLD, NEW):
+            assert f"waits for node {STANDBY}, which {reason}" in site.run(release, STATUS).stdout
+    site.remove_version_max(STANDBY)
+    install(site, load, NEW, [STANDBY])
+    wait_for("the cluster has switched", lambda: site.read_versions() == {site.old_version + 1})
+    assert "waits for node" not in site.run(NEW, STATUS).stdout
+    load.wait_for_sales()
+
+
+def check_old_release_refuses_data(site):
+    site.stop(3)
+    offset = len(site.read_log(3))
+    assert "upgrade this node" in site.run(OLD, f"serve --config {site.config(3)}", (1,)).stderr
+    site.start(3, NEW)
+    site.assert_equal_state()
+    assert not list(site.folder.glob("*/lib/data/quarantine/*"))
+    assert "installed a snapshot" not in site.read_log(3)[offset:]
+
+
+def check_sales(site, load):
+    for seller, sales in load.sales.items():
+        assert close_period(site, seller.name) == (100, 20, sales * TOKENS_PER_SALE - 120)
+
+
+def check_earlier_jobs(site, sellers, jobs):
+    for seller, job in zip(sellers, jobs, strict=True):
+        seller.call("commit", job, 70)
+    # Six jobs cost 420 tokens, of which the allowance pays 100. The first period left 700 credits.
+    assert close_period(site, "acme") == (100, 320, 0)
+    for seller in sellers:
+        account = seller.call("inspect", "acme")
+        assert [grant["balance"] for grant in account["grants"]] == [380]
+        statements = [split(one) for one in account["periods"] if one["status"] == "closed"]
+        assert sorted(statements) == [(100, 300, 0), (100, 320, 0)]
+
+
+def check_caps(site, sellers):
+    for line in CAPS:
+        site.run(NEW, line)
+    for seller in sellers:
+        customer = f"capped-{seller.name}"
+        sign_up(site, customer, "capped", credits=20)
+        # The allowance, the credits and the cap cover 170 tokens.
+        assert seller.call("check", customer, 160) == "allowed"
+        assert seller.call("reserve", customer, 11) == "insufficient_credits"
+        seller.call("commit", seller.call("reserve", customer, 10), 10)
+        assert seller.call("check", customer, 1) == "insufficient_credits"
+        account = seller.call("inspect", customer)
+        assert account["terms"]["plan"] == "capped"
+        assert [split(period) for period in account["periods"]] == [(100, 20, 50)]
+
+    # A customer from before the upgrade has a new allowance, 380 credits, and a cap of 400.
+    site.run(OLD, "check acme --type models --cost tokens=880")
+    denial = site.run(OLD, "check acme --type models --cost tokens=1", codes=(1,))
+    assert "insufficient_credits" in denial.stdout
+    assert "overage=500" in site.run(NEW, "policy list").stdout
+    for release in (NEW, OLD):
+        for line in INSPECTIONS:
+            site.run(release, line)
+
+
+def check_evidence(site):
+    """Each release verifies what both have written, with the keys from before the upgrade."""
+    archive_entry(site, "switched")
+    site.run(NEW, f"usage acme --receipts {site.folder}/receipts-new")
+    # The rebuilt nodes have new keys, which only the ledger proves.
+    ledger = site.folder / "ledger.bundle"
+    site.run(NEW, f"export --bundle {ledger}")
+    (earlier,) = site.folder.glob("receipts-old/*")
+    first, second = site.folder.glob("receipts-new/*")
+    for release in (OLD, NEW):
+        for files in (earlier, f"{first} {second} {ledger}", site.folder / "archive"):
+            site.run(release, f"verify --trust-policy {site.folder}/keys {files}")
+
+
+def check_restore(site, release, backup):
+    """Restores a backup from before the switch, when acme's jobs were still open."""
+    options = f"--restore {site.folder / backup} --recovery-file {site.folder}/1/etc/recovery.toml"
+    with installed_cluster(1, "--drill", *options.split(), **release.settings) as drill:
+        grants = json.loads(drill.run("grants", "list", "models", "acme", "--json"))["grants"]
+        assert [grant["balance"] for grant in grants] == [700]
+        usage = drill.run("usage", "acme", "--period-status", "closed", "--format", "ndjson")
+        assert split(json.loads(usage)) == (100, 300, 0)
