@@ -1,0 +1,68 @@
+/** Tests how the page shows and changes a cap on overage. */
+
+import assert from "node:assert/strict";
+import { before, test } from "node:test";
+
+import { startCluster } from "../../../clients/js/test/support/cluster.js";
+import { checkLayoutsAndClose, openPage, startBrowser } from "./support/browser.js";
+import { createFileContext, putPolicy, send } from "./support/nodes.js";
+
+const TOKENS = { name: "tokens", requests: 1000, period: "year", metered: true, soft: true };
+
+const context = createFileContext();
+let endpoint;
+let browser;
+
+before(async () => {
+  endpoint = (await startCluster(context, 1)).endpoint(1);
+  browser = await startBrowser(context);
+});
+
+const press = (parent, name) => parent.getByRole("button", { name, exact: true }).click();
+
+test("the policy editor sets a cap, keeps it during another edit, and removes it", async () => {
+  await putPolicy(endpoint, "model", { limits: [TOKENS] });
+  const page = await openPage(browser, endpoint, "#/policies");
+  const dialog = page.getByRole("dialog");
+  for (const [label, value, expected] of [
+    ["Overage cap", "0", "tokens: 1,000 per calendar year (metered, soft, overage capped at 0)"],
+    ["Amount", "2000", "tokens: 2,000 per calendar year (metered, soft, overage capped at 0)"],
+    ["Overage cap", "", "tokens: 2,000 per calendar year (metered, soft)"],
+  ]) {
+    await press(page, "Change…");
+    await dialog.getByLabel(label).fill(value);
+    await press(dialog, "Change");
+    await page.getByText(expected).waitFor();
+  }
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+test("a customer's page explains a denial by a cap, and an override changes or removes the cap", async () => {
+  await putPolicy(endpoint, "model", { limits: [{ ...TOKENS, overage: 500 }] });
+  const use = async (path, cost) => (await send(endpoint, path, { type: "model", identifier: "acme", cost })).status;
+  assert.deepEqual([await use("/check", 1200), await use("/reserve", 300), await use("/check", 301)], [200, 200, 429]);
+  const page = await openPage(browser, endpoint, "#/customer?identifier=acme");
+  const dialog = page.getByRole("dialog");
+  const table = (name) => page.getByRole("table", { name, exact: true });
+  await page.getByText(/Denied\. Open reservations hold the rest .* up to its overage cap of 500\./).waitFor();
+  await table("Limits").getByText("200 of 500").waitFor();
+  await table("Limits").getByText("metered, soft, overage capped at 500").waitFor();
+  await table("Recent denials").getByText("Insufficient allowance, credits and capped overage").waitFor();
+
+  async function override(label, value, expected) {
+    await press(page, "Set a term…");
+    await dialog.getByLabel(label).fill(value);
+    await press(dialog, "Set");
+    await table("Terms").getByText(`${expected}, until removed`, { exact: true }).waitFor();
+    await table("Timeline").getByText(`Override of tokens: ${expected}, until removed`, { exact: true }).waitFor();
+  }
+  await override("Overage cap", "unlimited", "no overage cap");
+  assert.equal(await page.getByText("Denied.", { exact: true }).count(), 0);
+  await override("Amount", "900", "900, no overage cap");
+  await override("Overage cap", "0", "900, overage capped at 0");
+  await override("Amount", "1000", "1,000, overage capped at 0");
+  await override("Overage cap", "200", "1,000, overage capped at 200");
+  await page.getByText(/Denied\. The limit .* has reached its overage cap of 200\./).waitFor();
+  await checkLayoutsAndClose(page, "cap");
+});
