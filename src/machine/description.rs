@@ -104,6 +104,7 @@ impl Operation {
 
     /// Returns the first version of the Raft log's format that may contain this operation.
     pub fn min_version(&self) -> u8 {
+        // SINCE_0_4: the API accepts no cap in inline limits, but the log must stay readable whatever is proposed.
         let refunded = match self {
             Self::Refund(Refund { scope: RefundScope::Charged(limits), .. }) => Some(limits),
             _ => None,

@@ -194,7 +194,7 @@ impl Forwarder {
             let seed = self.file.seed_command(&self.node);
             let version = self.node.progress().borrow().version;
             if seed.as_ref().is_some_and(|seed| seed.min_version() > version) {
-                return Err(Error::new(Code::NotYetSupported, POLICIES_TOO_NEW));
+                return Err(Error::unavailable(POLICIES_TOO_NEW));
             }
             let commands = seed.into_iter().chain([open.clone()]);
             // A second session is harmless, so an unknown outcome is treated like a rejection.
