@@ -286,7 +286,9 @@ function validateLimit(limit: RateLimitConfig): Limit {
   }
   if (name !== undefined) validateName("limit.name", name, LIMIT_NAME_BYTES_MAX);
   if (soft !== undefined && typeof soft !== "boolean") throw new TypeError("limit.soft must be a boolean");
-  if ("overage" in limit) throw new TypeError("limit.overage is only for a policy, a plan or an override");
+  if (soft && "overage" in limit && limit.overage !== undefined) {
+    throw new TypeError("limit.overage is only for a policy, a plan or an override");
+  }
   return { requests, windowMs, period, timeZone, anchorDay, anchorTime, algorithm, burst, name, soft };
 }
 
