@@ -318,6 +318,7 @@ pub struct TermsChange {
     #[schemars(length(min = 1), transform = remove_default)]
     pub remove_overrides: Vec<Name>,
     /// Confirms that a change of the billing period ends an open period of a metered limit, and starts a new allowance.
+    /// Also confirms that an override discards a spending cap, or that setting a cap discards other values.
     #[serde(default)]
     pub confirm: bool,
 }

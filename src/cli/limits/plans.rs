@@ -35,7 +35,7 @@ enum Command {
         /// its window, as in `1h=20`.
         #[arg(value_name = "CHANGE", value_parser = LimitChange::parse)]
         changes: Vec<(String, LimitChange)>,
-        /// Confirm that a plan that identifiers have no longer changes one of their limits.
+        /// Confirm that a plan that identifiers have no longer changes one of their limits, or loses a cap or a value beside it.
         #[arg(long)]
         yes: bool,
     },

@@ -113,7 +113,7 @@ struct ChangeFlags {
     /// Only show which limits would start counting from zero.
     #[arg(long)]
     dry_run: bool,
-    /// Confirm a change that discards the existing count of a limit, or strands its credits.
+    /// Confirm a change that discards the existing count or the cap of a limit, or strands its credits.
     #[arg(long)]
     yes: bool,
 }

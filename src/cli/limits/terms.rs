@@ -70,6 +70,9 @@ enum Command {
         /// The time is a duration from now (`24h`), the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
         #[arg(long = "expires-in", visible_alias = "expires-at", value_name = "TIME", value_parser = time::parse_future)]
         expires: Option<Time>,
+        /// Confirm that a spending cap is discarded, or that setting one discards the previous override's values.
+        #[arg(long)]
+        yes: bool,
     },
     /// Deny all checks and reservations of an identifier.
     Block {
@@ -172,11 +175,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let time = start_ms.map(TimeMs::new).transpose().map_err(Error::Rejected)?;
             TermsChange { pending_plan: Some(NewPendingPlan { plan, time }), ..which.into_change() }
         }
-        Command::Override { which, changes, expires } => {
+        Command::Override { which, changes, expires, yes } => {
             let mut overrides = collect_changes(changes)?;
             let expires_time = time::resolve_future(&context.client, expires).await?;
             overrides.values_mut().for_each(|change| change.expires_time = expires_time);
-            TermsChange { overrides, ..which.into_change() }
+            TermsChange { overrides, confirm: yes, ..which.into_change() }
         }
         Command::Block { which, expires } => {
             let block =

@@ -117,6 +117,28 @@ async fn capped_limit_is_reported_like_a_hard_one_with_its_cap_and_overage() {
     assert_eq!(send("/check", 1000).await.json()["limits"][0]["soft"], true);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cap_and_allowance_do_not_overwrite_each_other_without_a_confirmation() {
+    let cluster = TestCluster::start_single().await;
+    cluster.command_ok("policy put api tokens=10/year,metered,soft,overage=20").await;
+    cluster.command_ok("plans put api pro tokens=100,overage=50").await;
+    cluster.command_ok("terms plan api u pro").await;
+    cluster.command_ok("terms override api u tokens=200").await;
+    for (command, loss) in [
+        ("policy put api tokens=10/year,metered,soft", "its cap"),
+        ("plans put api pro tokens=100,soft", "its cap"),
+        ("plans put api pro tokens=100,overage=5", "its choice of soft or hard"),
+        ("terms override api u tokens=overage=5", "its allowance"),
+        ("terms override api u tokens=overage=9 --expires-in 1h", "its cap when"),
+        ("terms override api u tokens=300", "its cap"),
+    ] {
+        let arguments = command.split(' ').chain(["--endpoint", cluster.api().url(1)]);
+        let (code, _, stderr) = run(&Vec::from_iter(arguments)).output().await;
+        assert!(code == Some(4) && stderr.contains(&format!("lose {loss}")), "{command}: {stderr}");
+        cluster.command_ok(&format!("{command} --yes")).await;
+    }
+}
+
 /// Encodes a string or a nested message as a protobuf field. `content` must be under 128 bytes.
 fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     let content = content.as_ref();

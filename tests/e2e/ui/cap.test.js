@@ -32,6 +32,7 @@ test("the policy editor sets a cap, keeps it during another edit, and removes it
     await press(page, "Change…");
     await dialog.getByLabel(label).fill(value);
     await press(dialog, "Change");
+    if (value === "") await press(dialog, "Confirm");
     await page.getByText(expected).waitFor();
   }
   assert.deepEqual(page.violations, []);

@@ -1,5 +1,6 @@
 //! Rate limits: checks and reservations.
 
+mod caps;
 pub(crate) mod check;
 pub(crate) mod denials;
 pub(crate) mod domains;

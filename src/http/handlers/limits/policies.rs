@@ -33,7 +33,7 @@ use crate::base::response::json_response;
 use crate::bindings::{Binding, Class};
 use crate::bounds::TERMS_LIMIT_MAX;
 use crate::context::api::{Api, ApiState};
-use crate::handlers::limits::restarts;
+use crate::handlers::limits::{caps, restarts};
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::{add_audit_detail, set_audit_details};
 
@@ -137,7 +137,16 @@ pub(crate) async fn put(
     let stored = match old {
         None => restarts::first_policy_response(&target.type_, &policy.limits, open_periods),
         Some(old) => {
-            restarts::check_limits_change(&old.limits, &policy.limits, &balances, is_confirmed)?
+            let stored = restarts::check_limits_change(
+                &old.limits,
+                &policy.limits,
+                &balances,
+                is_confirmed,
+            )?;
+            if !is_confirmed {
+                caps::check_policy(&old.limits, &policy.limits)?;
+            }
+            stored
         }
     };
     let operation = target.build_operation(revision, Some(policy.limits), false);
@@ -226,13 +235,15 @@ async fn set_plan(
         && let Some(old) = old
         && old.identifiers > 0
         && let Some(new) = &limits
-        && let Some((key, change)) = old.limits.iter().find(|(key, _)| !new.contains_key(*key))
     {
-        let message = format!(
-            "the identifiers that have this plan would lose {key}={change}. Nothing was changed. Repeat it to keep it, \
-             or confirm: --yes, or ?confirm=true"
-        );
-        return Err(Error::new(Code::ConfirmationRequired, message));
+        if let Some((key, change)) = old.limits.iter().find(|(key, _)| !new.contains_key(*key)) {
+            let message = format!(
+                "the identifiers that have this plan would lose {key}={change}. Nothing was changed. Repeat it to keep it, \
+                 or confirm: --yes, or ?confirm=true"
+            );
+            return Err(Error::new(Code::ConfirmationRequired, message));
+        }
+        caps::check_changes(&old.limits, new)?;
     }
     for (key, change) in limits.iter().flatten() {
         let invalid = |why| Error::invalid_field(format!("limits: {why}"));
