@@ -19,7 +19,8 @@ pub(super) fn generate<T: DeserializeOwned>() -> Vec<T> {
     let mut pending = vec![Vec::new()];
     while let Some(choices) = pending.pop() {
         let mut generator = Generator { choices, ..Generator::default() };
-        values.push(T::deserialize(&mut generator).expect(type_name::<T>()));
+        let value = T::deserialize(&mut generator);
+        values.push(value.unwrap_or_else(|error| panic!("{}: {error}", type_name::<T>())));
         pending.extend(generator.alternatives.into_iter().rev());
     }
     values
