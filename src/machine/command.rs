@@ -428,7 +428,7 @@ pub struct Settle {
     pub author: Option<String>,
 }
 
-/// An action on a reservation: commit, release or extend.
+/// An action on a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Settlement {
     /// Ends the reservation with the actual cost of its requests.
@@ -446,6 +446,10 @@ pub enum Settlement {
         /// The new time to live, in ms from now. `None` renews the original one, unless that would shorten the reservation.
         ttl_ms: Option<u64>,
     },
+    /// Renews the reservation. If it has expired, its blocks, metered limits and concurrency limits are decided again.
+    Confirm,
+    /// Releases the reservation for support staff, and records that in the usage log.
+    Cancel,
 }
 
 /// A request to remove an identifier's counters (`POST /reset`).

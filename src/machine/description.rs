@@ -9,7 +9,9 @@ use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::terms::LimitChanges;
 
 use super::cluster::version::SINCE_0_4;
-use super::command::{Batch, Charge, Check, CheckLimits, Command, Operation, Refund, RefundScope};
+use super::command::{
+    Batch, Charge, Check, CheckLimits, Command, Operation, Refund, RefundScope, Settlement,
+};
 use super::keys;
 use super::object::ObjectRef;
 
@@ -90,8 +92,13 @@ impl Operation {
             Self::AnnounceSigners(_) | Self::Endorse(_) => (1, Allow, Other),
             // Entries still expire on a low disk, so a new hold cannot wait. Ending a hold frees space.
             Self::SetLegalHold(_) => (1, Allow, Other),
-            // Reservations still expire, so the cost of finished work would be missing from the bill.
-            Self::Settle(_) => (1, Allow, Other),
+            Self::Settle(settle) => match settle.settlement {
+                // Reservations still expire, so the cost of finished work would be missing from the bill.
+                Settlement::Commit { .. } | Settlement::Release | Settlement::Extend { .. } => {
+                    (1, Allow, Other)
+                }
+                Settlement::Confirm | Settlement::Cancel => (SINCE_0_4, Ration, Other),
+            },
             // A leaked token must be replaced at once, and a host with a larger disk needs a join token.
             Self::CreateToken(_) | Self::RevokeToken(_) | Self::ClaimToken(_) => (1, Allow, Other),
             // The disk may be low because expiry waits for the clock.

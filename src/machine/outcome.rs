@@ -17,7 +17,7 @@ use super::table::Write;
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// A check was decided.
+    /// A check was decided, or the confirmation of an expired reservation was denied.
     Checked(Decision),
     /// Several checks were decided together.
     CheckedAll {

@@ -56,6 +56,8 @@ pub enum Action {
     Revocation { grant: Grant, author: Option<String> },
     /// `amount` credits have expired: at the grant's expiry time, or when a refund returned them to it afterwards.
     Expiry { grant: Grant, amount: u64 },
+    /// Support has released a `reservation`, which had `reserved` these costs, by limit.
+    Release { reservation: String, reserved: BTreeMap<String, u64>, author: Option<String> },
 }
 
 /// How usage was paid for.
@@ -288,6 +290,7 @@ impl Action {
             Self::Grant { .. } => "grant",
             Self::Revocation { .. } => "revocation",
             Self::Expiry { .. } => "expiry",
+            Self::Release { .. } => "release",
         }
     }
 }

@@ -578,6 +578,7 @@ fn settle() -> impl Strategy<Value = OperationDraft> {
     let settlement = prop_oneof![
         4 => cost.prop_map(|cost| Settlement::Commit { cost, is_failed: false }),
         2 => Just(Settlement::Release),
+        2 => Just(Settlement::Confirm),
         1 => (10..100u64).prop_map(|ttl_ms| Settlement::Extend { ttl_ms: Some(ttl_ms) }),
     ];
     let object = (FIXED_LIMITERS..4).prop_map(|limiter| limiter_named(limiter).id);

@@ -211,6 +211,50 @@ fn committed_job_is_billed_once_however_long_it_took_and_whoever_commits_it() {
 }
 
 #[test]
+fn jobs_that_confirm_their_holds_cause_no_overage_however_long_they_have_waited() {
+    let delay_ms = prop_oneof![0..200_000u64, 0..3 * DAY_MS];
+    let calls = vec((1..20u64, 0..200_000u64, delay_ms), 1..20);
+    run_cases(3000, (0..40u64, 1..40u64, calls), |(allowance, credits, calls)| {
+        let mut customer = Customer::new(allowance, false).with_grants(&[(credits, None)]);
+        let mut events = Vec::new();
+        for (call, &(_, queued_ms, delay_ms)) in calls.iter().enumerate() {
+            let start_ms = queued_ms + delay_ms;
+            events.extend([
+                (queued_ms, 0, call),
+                (start_ms, 1, call),
+                (start_ms + 30_000, 2, call),
+            ]);
+        }
+        events.sort_unstable();
+        let mut jobs = vec![None; calls.len()];
+        let mut delivered = 0;
+        for (after_ms, stage, call) in events {
+            let (cost, ..) = calls[call];
+            customer.server.wait_until(START_MS + after_ms);
+            match (stage, jobs[call]) {
+                (0, _) => jobs[call] = customer.reserve(cost, 60_000, OnExpiry::Release),
+                (_, None) => {}
+                (1, Some(job)) => {
+                    let outcome = customer.server.settle(job.id, Settlement::Confirm, None);
+                    jobs[call] = matches!(outcome, Outcome::Settled(_)).then_some(job);
+                }
+                (_, Some(job)) => {
+                    prop_assert!(customer.commit(job, Some(cost), None));
+                    delivered += cost;
+                }
+            }
+            customer.server.assert_invariants();
+        }
+
+        customer.perform(&Step::Wait { ms: DAY_MS }, None);
+        let mut billed = Payment::default();
+        customer.read_totals().into_values().for_each(|paid| billed.add(paid));
+        prop_assert_eq!((billed.total(), billed.overage), (delivered, 0));
+        Ok(customer.server.operations)
+    });
+}
+
+#[test]
 fn call_that_is_refunded_at_once_leaves_the_same_credits_with_the_same_expiries() {
     let cases = (customer_scenario(), vec(1..40u64, 1..8));
     run_cases(5000, cases, |((allowance, is_soft, mut steps), costs)| {
@@ -400,6 +444,7 @@ fn usage_log_records_the_author_of_every_change_to_a_bill_or_to_customer_terms()
                     Action::Grant { author, .. }
                     | Action::Revocation { author, .. }
                     | Action::Refund { author, .. }
+                    | Action::Release { author, .. }
                     | Action::Terms { author, .. } => (action.name(), author),
                     Action::Threshold { .. }
                     | Action::LowBalance { .. }

@@ -93,6 +93,7 @@ impl Server {
         let (now_ms, operations, applied, session, sequence, seen_entries) = Default::default();
         let mut server =
             Self { machine, rows, now_ms, operations, applied, session, sequence, seen_entries };
+        server.apply(Group::outside_session(vec![Command::Raise { version: VERSION_MAX }]));
         server.wait_until(start_ms);
         server
     }

@@ -39,6 +39,21 @@ pub(crate) fn check(tx: &mut Transaction, check: &Check, mode: CountMode) -> App
     Ok(Checked { decision, claims: Claims::default() })
 }
 
+/// Decides a reservation under `rule` instead of the check's own limits, and holds its cost if it is allowed.
+pub(crate) fn reserve_with_rule(
+    tx: &mut Transaction,
+    check: &Check,
+    rule: Rule,
+    reservation: ReservationRef,
+) -> ApplyResult<Checked> {
+    let mode = CountMode::Reserved(reservation);
+    let evaluation = Evaluation::with_rule(tx, check, rule, &check.cost, mode)?;
+    if !evaluation.is_allowed() {
+        return Ok(Checked { decision: evaluation.decision, claims: Claims::default() });
+    }
+    evaluation.reserve(tx, &check.cost, reservation)
+}
+
 /// Returns the decision that the next request would get, ignoring storage quotas.
 pub(crate) fn peek(tx: &Transaction, check: &Check) -> ApplyResult<Decision> {
     let evaluation = Evaluation::new(tx, check, &Cost::new(0), CountMode::Checked)?;
@@ -87,8 +102,18 @@ struct Evaluation<'a> {
 impl<'a> Evaluation<'a> {
     /// Decides `cost` under the limits that `check` consults.
     fn new(tx: &Transaction, check: &'a Check, cost: &Cost, mode: CountMode) -> ApplyResult<Self> {
+        let rule = Rule::for_check(tx, check, tx.now_ms())?;
+        Self::with_rule(tx, check, rule, cost, mode)
+    }
+
+    fn with_rule(
+        tx: &Transaction,
+        check: &'a Check,
+        rule: Rule<'a>,
+        cost: &Cost,
+        mode: CountMode,
+    ) -> ApplyResult<Self> {
         let now_ms = tx.now_ms();
-        let rule = Rule::for_check(tx, check, now_ms)?;
         let mut loaded = if rule.limits.iter().all(|limit| limit.metered) {
             LoadedCell::unread(&check.object, &check.identifier)
         } else {

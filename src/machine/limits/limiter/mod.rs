@@ -43,7 +43,7 @@ use crate::object::{LimiterSize, ObjectRecord, ObjectRef, ObjectState};
 use crate::outcome::{Outcome, Rejection, TickStats};
 use crate::table::{Table, View, corrupt, read};
 
-pub(crate) use check::{Checked, charge_denied, check, peek, peek_after_denial};
+pub(crate) use check::{Checked, charge_denied, check, peek, peek_after_denial, reserve_with_rule};
 pub use concurrency::Concurrency;
 pub use counter::Counter;
 pub use counters::{Counters, LimitCounter};

@@ -140,16 +140,20 @@ impl<'a> Rule<'a> {
         if cost.by_name.keys().any(|name| !rule.has_limit(name)) {
             return Err(Rejection::UnknownLimit.into());
         }
+        rule.retain_consulted_limits(cost);
+        Ok(rule)
+    }
 
-        let is_free = rule.metered_limits().all(|limit| cost.for_limit(limit) == 0);
+    /// Skips the metered limits that do not decide a request with this cost (rules 5 and 6).
+    pub(crate) fn retain_consulted_limits(&mut self, cost: &Cost) {
+        let is_free = self.metered_limits().all(|limit| cost.for_limit(limit) == 0);
         if is_free {
             // A request that bills nothing is a peek at the metered limits that its cost applies to.
-            rule.retain_limits(&|limit| !limit.metered || cost.applies_to(limit));
+            self.retain_limits(&|limit| !limit.metered || cost.applies_to(limit));
         } else {
             // An exhausted limit must not deny a request that uses only other metered limits.
-            rule.retain_limits(&|limit| !limit.metered || cost.for_limit(limit) > 0);
+            self.retain_limits(&|limit| !limit.metered || cost.for_limit(limit) > 0);
         }
-        Ok(rule)
     }
 
     /// Skips the limits for which `keep` returns false.

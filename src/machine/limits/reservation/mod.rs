@@ -9,8 +9,8 @@
 //! Invariants:
 //! - A reservation's id starts with its expiry time. Ticks visit each reservation twice in id order: to expire it, and
 //!   to remove it. Only a reservation that ends at a very different time has an alarm row instead.
-//! - A reservation's claims are settled at most once. An expired reservation can still be committed until its row is
-//!   removed.
+//! - A reservation's claims are settled at most once. An expired reservation can still be committed, or admitted
+//!   again, until its row is removed.
 //! - If its expiry ends a hold, a reservation gets a deadline for a late commit instead. Such reservations have a bound of
 //!   their own, and count against no other.
 //! - A reservation is billed once: by its commit, or when its row is removed if it is charged on expiry.
@@ -20,6 +20,7 @@
 //!   outcomes.
 
 mod expiry;
+mod readmission;
 mod settlement;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,7 +78,7 @@ pub struct Unsettled {
     pub on_expiry: OnExpiry,
     /// The time to live that the reservation was made with, and that a renewal restores, in ms.
     pub ttl_ms: u64,
-    /// The limits that the reserved costs name. They cost 0 by default if the work fails.
+    /// The limits that the reserved costs name. Like metered limits, they count the work rather than the request.
     pub named_limits: Vec<String>,
     /// What the reservation has counted, for each of its checks.
     pub parts: Vec<ReservedCounts>,
@@ -94,7 +95,7 @@ pub struct ReservedCounts {
     pub identifier: String,
     /// The type whose policy supplied the limits, if any.
     pub policy: Option<String>,
-    /// When the reservation was made, in ms since the Unix epoch.
+    /// When the reservation was made or last admitted again, in ms since the Unix epoch.
     pub created_ms: u64,
     /// What the reservation holds of each limit.
     pub claims: Claims,
@@ -111,7 +112,7 @@ pub struct ReservationsRecord {
     pub expired: u64,
     /// Number of expired reservations that were ever removed before their deadline, because there were too many.
     pub dropped: u64,
-    /// Number of reservations ever created, which is also the counter in the newest id.
+    /// Number of reservations ever created or admitted again. It supplies the counters in new ids.
     pub created: u64,
     /// The id from which ticks continue to expire reservations. An active reservation with a smaller id has its own row
     /// in the alarm table.
@@ -306,6 +307,18 @@ impl ReservationRecord {
 }
 
 impl ReservedCounts {
+    /// Returns the type of the policy, or else the type in the limiter's name.
+    pub fn find_type(&self) -> Option<String> {
+        self.policy.clone().or_else(|| self.object.policy_type(&self.identifier))
+    }
+
+    /// Returns the reserved cost of each limit, by the limit's key.
+    pub fn list_reserved_costs(&self) -> BTreeMap<String, u64> {
+        let unmetered = self.claims.unmetered.iter().map(|claim| (&claim.limit, claim.reserved));
+        let metered = self.claims.metered.iter().map(|claim| (&claim.limit, claim.reserved));
+        unmetered.chain(metered).map(|(limit, cost)| (limit.key().into_owned(), cost)).collect()
+    }
+
     /// Loads the rule that applies to the identifier now, if a policy supplied the limits.
     pub(super) fn load_rule(&self, tx: &Transaction) -> io::Result<Option<Rule<'static>>> {
         let Some(type_) = &self.policy else { return Ok(None) };

@@ -1,18 +1,24 @@
 //! Commits, releases and extensions of reservations.
 
+use std::io;
+
+use uuid::Uuid;
+
 use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::usage::{Action, UsageEntry};
 
 use super::expiry::{delete_deadline, expire, schedule_removal, set_alarm};
+use super::readmission::readmit;
 use super::{ReservationRecord, ReservedCounts, Unsettled, compute_expiry_ms, find};
 use crate::cluster::clock::Clock;
 use crate::command::{Settle, Settlement};
 use crate::error::ApplyResult;
-use crate::limits::{billing, limiter};
+use crate::limits::{billing, limiter, usage_log};
 use crate::outcome::{Outcome, Rejection, ReservationState};
 use crate::table::Table;
-use crate::{Transaction, keys};
+use crate::{SINCE_0_4, Transaction, keys};
 
-/// Commits, releases or extends a reservation. Repeating the request changes nothing.
+/// Commits, releases, extends or confirms a reservation. Repeating the request changes nothing.
 pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outcome> {
     let Settle { namespace, object, id, settlement, author } = settle;
     let mut record =
@@ -20,14 +26,17 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outco
     let now_ms = tx.steady_ms();
 
     // A reservation that is due expires first, as if a tick had just run.
-    let is_extension = matches!(settlement, Settlement::Extend { .. });
+    let is_extension = matches!(settlement, Settlement::Extend { .. } | Settlement::Confirm);
     let is_due = record.expires_ms <= now_ms || (is_extension && record.is_past_expiry(tx));
     if record.state == ReservationState::Active && is_due {
         expire(tx, id, &mut record)?;
         tx.rows.write(Table::Reservation, id.to_vec(), &record);
     }
     if is_extension && record.state == ReservationState::Expired {
-        return Err(Rejection::ReservationExpired.into());
+        return match settlement {
+            Settlement::Confirm => readmit(tx, id, record),
+            _ => Err(Rejection::ReservationExpired.into()),
+        };
     }
 
     let Some(open) = &mut record.open else {
@@ -44,8 +53,7 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outco
             if let Some(cost) = cost {
                 open.validate_cost(cost)?;
             }
-            let actual_cost =
-                if *is_failed { &open.compute_failed_cost(cost.as_ref()) } else { cost };
+            let actual_cost = open.compute_actual_cost(cost.as_ref(), *is_failed, *tx.version);
             let has_expired = record.state == ReservationState::Expired;
             tx.run_atomically(steps, |tx| {
                 open.settle(tx, actual_cost.as_ref(), has_expired, author.as_deref())
@@ -53,14 +61,17 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outco
             let state = ReservationState::Committed { cost: cost.clone(), is_failed: *is_failed };
             close(tx, id, &mut record, state);
         }
-        Settlement::Release => {
+        Settlement::Release | Settlement::Cancel => {
             tx.run_atomically(steps, |tx| open.release(tx))?;
+            if *settlement == Settlement::Cancel {
+                open.log_release(tx, id, author.as_deref())?;
+            }
             close(tx, id, &mut record, ReservationState::Released);
         }
-        Settlement::Extend { ttl_ms } => {
-            let expires_ms = match ttl_ms {
-                Some(ttl_ms) => compute_expiry_ms(tx, *ttl_ms),
-                None => compute_expiry_ms(tx, open.ttl_ms).max(record.expires_ms),
+        Settlement::Extend { .. } | Settlement::Confirm => {
+            let expires_ms = match settlement {
+                Settlement::Extend { ttl_ms: Some(ttl_ms) } => compute_expiry_ms(tx, *ttl_ms),
+                _ => compute_expiry_ms(tx, open.ttl_ms).max(record.expires_ms),
             };
             let until_ms = tx.clock().to_unix_ms(expires_ms);
             tx.run_atomically(steps, |tx| open.extend(tx, until_ms))?;
@@ -103,7 +114,7 @@ impl Settlement {
                 Self::Commit { cost, is_failed },
                 ReservationState::Committed { cost: previous_cost, is_failed: was_failed },
             ) => cost == previous_cost && is_failed == was_failed,
-            (Self::Release, ReservationState::Released) => true,
+            (Self::Release | Self::Cancel, ReservationState::Released) => true,
             _ => false,
         }
     }
@@ -111,7 +122,7 @@ impl Settlement {
 
 impl Unsettled {
     /// If the clock was set back, shifts back the reservation's stored times, so that they still match its counters.
-    fn correct_times(&mut self, clock: &Clock) {
+    pub(super) fn correct_times(&mut self, clock: &Clock) {
         if let Some(correction) = clock.correction_since(self.offset_ms) {
             let claims = self.parts.iter_mut().flat_map(|part| &mut part.claims.unmetered);
             for mark in claims.filter_map(|claim| claim.mark.as_mut()) {
@@ -142,18 +153,55 @@ impl Unsettled {
         Ok(())
     }
 
-    /// Returns the cost of failed work: the `stated` cost, and 0 for each other limit that is metered, or that a reserved cost
-    /// names. The remaining limits count requests, and so count this one too.
-    fn compute_failed_cost(&self, stated: Option<&Cost>) -> Option<Cost> {
-        let is_plain_number = stated.is_some_and(|cost| cost.by_name.is_empty());
+    /// Returns the names of the limits that count the work: the metered ones, and those that a reserved cost names. The
+    /// other limits count requests.
+    fn list_work_limits(&self) -> impl Iterator<Item = &String> {
+        let metered = self.parts.iter().flat_map(|part| &part.claims.metered);
+        metered.flat_map(|claim| &claim.limit.name).chain(&self.named_limits)
+    }
+
+    /// Returns the cost that a commit counts under the command version `version`. The limits that it omits keep their
+    /// reserved cost.
+    fn compute_actual_cost(
+        &self,
+        stated: Option<&Cost>,
+        is_failed: bool,
+        version: u8,
+    ) -> Option<Cost> {
+        let number = stated.filter(|cost| cost.by_name.is_empty()).map(|cost| cost.requests);
+        let work_cost = match number {
+            Some(number @ 1..) if !self.named_limits.is_empty() && version >= SINCE_0_4 => number,
+            None if is_failed => 0,
+            _ => return stated.cloned(),
+        };
         let mut cost = stated.cloned();
-        if !is_plain_number {
-            let metered = self.parts.iter().flat_map(|part| &part.claims.metered);
-            for name in metered.flat_map(|claim| &claim.limit.name).chain(&self.named_limits) {
-                cost.get_or_insert_default().by_name.entry(name.clone()).or_insert(0);
-            }
+        for name in self.list_work_limits() {
+            cost.get_or_insert_default().by_name.entry(name.clone()).or_insert(work_cost);
         }
         cost
+    }
+
+    /// Records in the usage log of each identifier that support has released the reservation.
+    fn log_release(
+        &self,
+        tx: &mut Transaction,
+        id: &[u8; 16],
+        author: Option<&str>,
+    ) -> io::Result<()> {
+        for part in &self.parts {
+            let entry = UsageEntry {
+                r#type: part.find_type().unwrap_or_default(),
+                action: Action::Release {
+                    reservation: Uuid::from_bytes(*id).to_string(),
+                    reserved: part.list_reserved_costs(),
+                    author: author.map(str::to_owned),
+                },
+                user_id: part.identifier.clone(),
+                namespace: hex::encode(part.object.namespace.0),
+            };
+            usage_log::log(tx, &entry)?;
+        }
+        Ok(())
     }
 
     /// Settles the reservation in each limit, at `cost` or else at the reserved cost.

@@ -101,6 +101,10 @@ pub(super) enum MachineCommand {
     },
     /// Releases a reservation.
     Release(usize),
+    /// Renews a reservation, or admits an expired one again.
+    ConfirmHold(usize),
+    /// Releases a reservation as support.
+    Cancel(usize),
     /// Extends a reservation, or renews its original ttl.
     Extend { reservation: usize, #[arg(key = "for")] ttl_ms: Option<u64> },
     /// Grants `amount` credits to the identifier `u`. If `amount` is omitted, reduces the existing grant to `keep`
@@ -334,6 +338,13 @@ impl Runner {
             }
             MachineCommand::Release(reservation) => {
                 Command::One(Operation::Settle(self.build_settle(reservation, Settlement::Release)))
+            }
+            MachineCommand::ConfirmHold(reservation) => {
+                Command::One(Operation::Settle(self.build_settle(reservation, Settlement::Confirm)))
+            }
+            MachineCommand::Cancel(reservation) => {
+                let settle = self.build_settle(reservation, Settlement::Cancel);
+                Command::One(Operation::Settle(Settle { author: Some("support".into()), ..settle }))
             }
             MachineCommand::Extend { reservation, ttl_ms } => {
                 let settle = self.build_settle(reservation, Settlement::Extend { ttl_ms });

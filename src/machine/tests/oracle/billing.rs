@@ -201,6 +201,9 @@ fn job(other: BoxedStrategy<Step>) -> impl Strategy<Value = Vec<Step>> {
         ];
         steps.extend(others);
         steps.push(Step::Age { age_ms });
+        steps.extend(
+            (variant >= 4).then_some(Step::Settle { back: 0, settlement: Settlement::Confirm }),
+        );
         steps.extend((variant == 0).then_some(Step::Revoke { id, amount }));
         steps.push(Step::Settle { back: 0, settlement });
         steps.extend((variant == 1).then_some(Step::Revoke { id, amount }));
@@ -223,7 +226,7 @@ fn step(
             .prop_map(|(ttl_ms, on_expiry)| Kind::Reserve { ttl_ms, on_expiry }),
         4 => select(&[GatewayMode::Check, GatewayMode::StatedCost, GatewayMode::Report][..]).prop_map(Kind::Envoy),
     ];
-    let settlement = prop_oneof![4 => commit(), 1 => Just(Settlement::Release), 1 => Just(Settlement::Extend { ttl_ms: None })];
+    let settlement = prop_oneof![4 => commit(), 1 => select(vec![Settlement::Release, Settlement::Cancel]), 3 => Just(Settlement::Confirm), 1 => Just(Settlement::Extend { ttl_ms: None })];
     let plan = prop::option::weighted(0.9, vec(limit.clone(), 0..4).prop_map(|all| all.join(" ")));
     let name = || select(&["a", "a", "a", "b", "u"][..]);
     let anchor = (
@@ -824,6 +827,9 @@ impl Oracle {
         let now_ms = self.server.now_ms;
         let outcome = self.server.settle(reservation.id, settlement.clone(), None);
         let rejection = find_rejection(&outcome);
+        // For the bill, it does not matter who releases a reservation.
+        let settlement =
+            if settlement == Settlement::Cancel { Settlement::Release } else { settlement };
         if let Some((first, at_ms)) = &reservation.settled {
             // A settled reservation is kept for five to ten minutes, and accepts only a repeat.
             if rejection == Some(Rejection::UnknownReservation) {
@@ -836,11 +842,14 @@ impl Oracle {
             return Ok(());
         }
         prop_assert_eq!(rejection, reservation.find_rejection(&settlement));
+        if settlement == Settlement::Confirm && reservation.is_expired && rejection.is_none() {
+            return self.readmit(number, &outcome);
+        }
         let Outcome::Settled(status) = outcome else { return Ok(()) };
         let (cost, is_failed) = match settlement.clone() {
             Settlement::Commit { cost, is_failed } => (cost, is_failed),
-            Settlement::Release => (Some(Cost::new(0)), false),
-            Settlement::Extend { .. } => {
+            Settlement::Release | Settlement::Cancel => (Some(Cost::new(0)), false),
+            Settlement::Extend { .. } | Settlement::Confirm => {
                 let before_ms = reservation.due_ms.replace(status.expires_ms).unwrap();
                 return verify_renewal(now_ms, reservation.ttl_ms, before_ms, status.expires_ms);
             }
@@ -850,13 +859,53 @@ impl Oracle {
         Ok(())
     }
 
+    /// Verifies the `outcome` of confirming an expired reservation (rule 12 of `counting.md`).
+    fn readmit(&mut self, number: usize, outcome: &Outcome) -> TestResult {
+        let now_ms = self.server.now_ms;
+        let terms = self.terms();
+        let accounts_before = self.accounts.clone();
+        let mut costs = self.reservations[number].costs.clone();
+        costs.retain(|(limit, _)| limit.metered);
+        let is_free = costs.iter().all(|(_, cost)| *cost == 0);
+        let mut reasons = vec![terms.blocked_until_ms.map(|_| DenialReason::Blocked)];
+        for (reserved, cost) in costs {
+            let limit = terms.limits.iter().find(|limit| limit.name == reserved.name).unwrap();
+            self.account(&limit.key()).release(number);
+            if !never_denies(limit) && (cost > 0 || is_free) {
+                reasons.push(self.find_reason(Kind::Check, limit, cost));
+            }
+            self.account(&limit.key()).reserve(number, cost);
+        }
+
+        match (find_first_reason(reasons.into_iter()), outcome) {
+            (None, Outcome::Settled(status)) => {
+                let reservation = &mut self.reservations[number];
+                reservation.is_expired = false;
+                reservation.created_ms = now_ms;
+                reservation.due_ms = Some(status.expires_ms);
+                verify_renewal(now_ms, reservation.ttl_ms, now_ms, status.expires_ms)
+            }
+            (reason @ Some(_), Outcome::Checked(denial))
+                if denial.limit_decision.reason == reason =>
+            {
+                self.accounts = accounts_before;
+                Ok(())
+            }
+            (reason, _) => Err(TestCaseError::fail(format!("expected {reason:?}: {outcome:?}"))),
+        }
+    }
+
     /// Applies the actual cost of a reservation (rules 13 and 14 of `counting.md`).
     fn bill(&mut self, number: usize, cost: Option<&Cost>, is_failed: bool) {
         let now_ms = self.server.now_ms;
         let KnownReservation { created_ms, is_expired, held, ref costs, .. } =
             self.reservations[number];
         for (limit, reserved) in costs.clone() {
-            let is_named = self.reservations[number].estimate.by_name.contains_key(&*limit.key());
+            let named = &self.reservations[number].estimate.by_name;
+            let is_named = named.contains_key(&*limit.key());
+            let counts_requests = !named.is_empty() && !is_named && !limit.metered;
+            let cost = cost
+                .filter(|cost| !(counts_requests && cost.by_name.is_empty() && cost.requests > 0));
             let default = if is_failed && (is_named || limit.metered) { 0 } else { reserved };
             let cost = cost.and_then(|cost| find_cost(cost, &limit)).unwrap_or(default);
             if limit.metered {

@@ -274,9 +274,14 @@ impl<'a> Retry<'a> {
 /// Returns the reason that a denial names if several limits deny the request.
 fn find_first_reason(reasons: impl Iterator<Item = Option<DenialReason>>) -> Option<DenialReason> {
     let reasons = Vec::from_iter(reasons.flatten());
-    [DenialReason::InsufficientCredits, DenialReason::RateLimited, DenialReason::OpenReservations]
-        .into_iter()
-        .find(|reason| reasons.contains(reason))
+    [
+        DenialReason::Blocked,
+        DenialReason::InsufficientCredits,
+        DenialReason::RateLimited,
+        DenialReason::OpenReservations,
+    ]
+    .into_iter()
+    .find(|reason| reasons.contains(reason))
 }
 
 /// Verifies that a decision's top-level fields, such as `allowed` and `remaining`, ignore soft limits (rule 4 of
@@ -719,13 +724,19 @@ impl Oracle {
         (reservation.state, reservation.expires_ms) = (settled.state.clone(), settled.expires_ms);
         let (cost, is_failed) = match settlement {
             Settlement::Extend { .. } => return Ok(()),
-            Settlement::Release => (Some(Cost::new(0)), false),
+            Settlement::Confirm => unreachable!("the billing oracle tests it"),
+            Settlement::Release | Settlement::Cancel => (Some(Cost::new(0)), false),
             Settlement::Commit { cost, is_failed } => (cost, is_failed),
         };
+        let (_, operation) = &reservation.request;
+        let names_limits = operation.checks().iter().any(|check| !check.cost.by_name.is_empty());
         for hold in std::mem::take(&mut reservation.holds) {
             let Hold { identifier, limit, reserved, is_named, refunded } = hold;
             let default = if is_failed && is_named { 0 } else { reserved };
-            let cost = cost.as_ref().map_or(default, |cost| cost.requests);
+            let cost = match cost.as_ref().map(|cost| cost.requests) {
+                Some(1..) if names_limits && !is_named => reserved,
+                number => number.unwrap_or(default),
+            };
             let cost = if is_concurrent(&limit) { 0 } else { cost };
             // Recreate the history in case a reset has removed it. `limit` dates from the time of the reservation, so
             // also record the current refill rates.
