@@ -51,7 +51,7 @@ pub enum Command {
     ///
     /// The exit code is 0 if the requests are allowed, and 1 if they are denied.
     Reserve(limiter::Reserve),
-    /// Show, commit, release or extend a reservation.
+    /// List, show, commit, release or extend reservations.
     Reservation(reservation::Args),
     /// Reset the unmetered counts of an identifier.
     Reset(limiter::Reset),

@@ -33,7 +33,7 @@ use crate::handlers::cluster::{
     backup, clock, inspect, join, metrics, settings, status, tail, tokens,
 };
 use crate::handlers::limits::envoy;
-use crate::handlers::limits::{check, grants, reserve, terms, usage};
+use crate::handlers::limits::{check, grants, holds, reserve, terms, usage};
 use crate::handlers::limits::{denials, domains, limiters, policies};
 use crate::handlers::{batch, ui};
 use crate::middleware::request::ResponseFuture;
@@ -120,6 +120,10 @@ fn build_route_table() -> Vec<Entry> {
         post("/settle/batch", CHECK, reserve::settle_batch).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("settleBatch", "Commit or release several reservations, in order",
                 |it| it.request_body::<api::SettleBatch<'_>>().response_body::<api::Results<api::SettleResult>>()),
+        get("/reservations", READ_OR_BILLING, holds::list).object_class(RateLimiter).handler_checks_prefixes()
+            .openapi_doc("reservations", "List an identifier's open reservations", |it| it.response_body::<api::OpenReservations>()),
+        delete("/reservations/{reservation}", BILLING, reserve::cancel).with_object_paths(RateLimiter)
+            .openapi_doc("cancelReservation", "Release a reservation, and record that in the usage log", operations::describe_reservation),
         get("/reservations/{reservation}", CHECK, reserve::show).with_object_paths(RateLimiter)
             .openapi_doc("reservation", "Show a reservation", operations::describe_reservation),
         post("/reservations/{reservation}/commit", CHECK, reserve::commit).with_object_paths(RateLimiter)
@@ -129,6 +133,8 @@ fn build_route_table() -> Vec<Entry> {
         post("/reservations/{reservation}/extend", CHECK, reserve::extend_reservation).with_object_paths(RateLimiter)
             .openapi_doc("extend", "Extend or renew a reservation",
                 |it| operations::describe_reservation(it).strict_request_body::<api::Extend>()),
+        post("/reservations/{reservation}/confirm", CHECK, reserve::confirm).with_object_paths(RateLimiter)
+            .openapi_doc("confirm", "Renew a reservation, or decide an expired one again", operations::describe_confirm),
         post("/reset", CHECK, check::reset).with_object_paths(RateLimiter).accept_any_query().accept_idempotency_key()
             .openapi_doc("reset", "Reset a count", |it| it.request_body::<api::Reset>().response_body::<api::SuccessResponse>()
                 .response_header(200, "X-RateLimit-Existed", "Only at the root: whether there was a count.", "boolean")),

@@ -36,5 +36,7 @@ pub const OBJECT_BYTES_SHOWN_MAX: usize = 1024 * 1024;
 pub const DAY_OVER_MS: u64 = 10 * 60 * 1000;
 /// A page of `/usage` or `/grants` ends, with a cursor, once about this many accounts or rows of the usage logs were read.
 pub const USAGE_ROWS_MAX: usize = 100_000;
+/// A page of `/reservations` ends, with a cursor, once its work equals that of reading this many small rows.
+pub const RESERVATION_ROWS_MAX: usize = 200_000;
 /// Maximum number of entry ids listed for one period: its statement, and its first corrections.
 pub const USAGE_ENTRIES_MAX: usize = 1000;

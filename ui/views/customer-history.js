@@ -7,6 +7,7 @@ import { describeTerms } from "../limits.js";
 import { pagedList } from "../list.js";
 import { staticTable } from "../table.js";
 import { USAGE_LOG, logPath } from "./audit-filter.js";
+import { describeReserved } from "./customer-reservations.js";
 
 const REASONS = {
   blocked: "The customer is blocked",
@@ -105,6 +106,7 @@ const EVENTS = {
   revocation: ["Revocation", ({ grant }) => describeRevocation(grant)],
   expiry: ["Expiry", ({ grant, amount }) => `${formatCount(amount)} credits of ${nameGrant(grant)} expired.`],
   refund: ["Refund", ({ limit, returned }) => describeReturned(limit, returned)],
+  release: ["Release", ({ reservation, reserved }) => `${reservation} held ${describeReserved(reserved)}.`],
   terms: ["Terms", describeTermsChange],
   statement: ["Statement", describeStatement],
   correction: ["Correction", describeStatement],

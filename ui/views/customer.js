@@ -9,6 +9,7 @@ import { link } from "../router.js";
 import { staticTable } from "../table.js";
 import { customerCard, isDenied } from "./customer-card.js";
 import { timeline } from "./customer-history.js";
+import { reservationList } from "./customer-reservations.js";
 
 /** Number of limiters that are looked up concurrently. There can be a thousand policies. */
 const CONCURRENCY = 4;
@@ -59,6 +60,7 @@ export function mount(container, { query }, viewSignal) {
     const found = searches.flatMap(({ found }) => found);
     const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
     const unused = found.filter((one) => !isShown(one) && one.policy);
+    const usedBindings = [...new Set(shown.map(({ rule }) => rule.binding))];
     // Cards that look unchanged must be replaced too, because their buttons hold the data that was loaded.
     results.replaceChildren();
     fill(
@@ -66,6 +68,7 @@ export function mount(container, { query }, viewSignal) {
       unreachableNodes.length > 0 &&
         banner("warn", "Denials may be missing.", `These nodes did not respond: ${unreachableNodes.join(", ")}.`),
       shown.map((one) => customerCard(one, status, onChanged, signal)),
+      usedBindings.map((binding) => reservationList(binding, identifier, status, onChanged, signal)),
       shown.length === 0 && emptyBox("No usage was found. The identifier must match exactly, including its case."),
       searches.some((one) => one.isTruncated) && emptyBox('To list older periods, run "tallykeep usage".'),
       searches.some((one) => one.isSampled) && typeForm(query),

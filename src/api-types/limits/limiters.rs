@@ -425,7 +425,8 @@ pub struct Reservation {
     pub state: ReservationState,
     /// When the reservation expires, or would have expired, in ms since the Unix epoch.
     pub expires_time: u64,
-    /// The time until the reservation expires, in ms, for clients whose clocks differ. Present only after an extension.
+    /// The time until the reservation expires, in ms, for clients whose clocks differ. Present only after an extension
+    /// or a confirmation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
     /// The actual cost, if the commit specified one.
@@ -434,6 +435,36 @@ pub struct Reservation {
     /// Whether the commit reported that the work had failed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
+}
+
+/// A page of the reservations that hold capacity of one identifier.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct OpenReservations {
+    /// The reservations. One that has several checks of the identifier appears once for each.
+    pub reservations: Vec<OpenReservation>,
+    /// The cursor for the next page, if there may be more. A page may be short or empty and still have a cursor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+}
+
+/// What a reservation holds of one limiter.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"reservation": EXAMPLE_RESERVATION, "type": "api", "reserved": {"tokens": 4000},
+    "createdTime": 1_795_442_144_083_u64, "expiresTime": 1_795_442_204_083_u64, "onExpiry": "release"}))]
+pub struct OpenReservation {
+    /// The reservation's id.
+    pub reservation: String,
+    /// The type of the limiter, if it has one.
+    pub r#type: Option<String>,
+    /// The reserved cost of each limit.
+    pub reserved: BTreeMap<String, u64>,
+    /// When the reservation was made or last admitted again, in ms since the Unix epoch.
+    pub created_time: u64,
+    /// When the reservation expires, in ms since the Unix epoch. With `charge`, it is listed until it is billed.
+    pub expires_time: u64,
+    /// What happens to the reserved cost on expiry.
+    pub on_expiry: OnExpiry,
 }
 
 /// The id of a reservation in the documentation's examples.
@@ -445,7 +476,7 @@ pub const EXAMPLE_RESERVATION: &str = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
 pub enum ReservationState {
     /// The reserved cost is counted until the reservation is committed, released or expires.
     Open,
-    /// The reservation timed out. It can still be committed or released: for 35 days from its creation if its expiry has
+    /// The reservation timed out. It can still be confirmed or settled: for 35 days from its creation if its expiry has
     /// ended the hold on a metered limit, and otherwise for five minutes.
     Expired,
     /// The actual cost is counted.

@@ -1,17 +1,18 @@
-//! `tallykeep reservation`: shows, commits, releases or extends a reservation from `tallykeep reserve`.
+//! `tallykeep reservation`: lists, shows, commits, releases or extends reservations.
 
 use std::process::ExitCode;
 
 use serde_json::json;
 
-use tallykeep_api_types::Reservation;
-use tallykeep_client::Request;
+use tallykeep_api_types::{OpenReservation, OpenReservations, Reservation};
+use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounded::TtlMs;
+use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
 use tallykeep_primitives::cost::Cost;
 
 use crate::nodes::Nodes;
 use crate::target::{Target, parse_segment};
-use crate::terminal::{to_body, to_json};
+use crate::terminal::{Table, to_body, to_json};
 use crate::{Error, terminal, time};
 
 /// Arguments of `tallykeep reservation`.
@@ -29,6 +30,16 @@ pub struct Args {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
+    /// List the open reservations of an identifier.
+    List {
+        /// The type of the limiter.
+        r#type: String,
+        /// The identifier.
+        identifier: String,
+        /// The binding of the limiter. The default is the binding that `/check` uses.
+        #[arg(long, value_name = "BINDING")]
+        binding: Option<String>,
+    },
     /// Show a reservation.
     Show(ReservationArgs),
     /// Set the actual cost of the requests. You can repeat the command: the cost is counted once.
@@ -44,6 +55,8 @@ enum Command {
     },
     /// Release the whole reserved amount.
     Release(ReservationArgs),
+    /// Release a reservation with the scope `billing`, and record that in the usage log. A job that is still running is free.
+    Cancel(ReservationArgs),
     /// Extend the lifetime of the reservation.
     Extend {
         #[command(flatten)]
@@ -76,6 +89,17 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         which.target.route(Request::post(path, to_body(&body)).repeatable())
     };
     let request = match command {
+        Command::List { r#type, identifier, binding } => {
+            let request = Request::get(["reservations"])
+                .parameter("type", r#type)
+                .parameter("identifier", identifier)
+                .parameter("limit", USAGE_LIMIT_MAX)
+                .parameters([("binding", binding)]);
+            return print_list(&nodes.client()?, request, json).await;
+        }
+        Command::Cancel(which) => {
+            which.target.route(Request::delete(["reservations", &which.reservation]).repeatable())
+        }
         Command::Show(which) => {
             which.target.route(Request::get(["reservations", &which.reservation]))
         }
@@ -89,6 +113,36 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let reservation: Reservation = response.json()?;
     terminal::print_response(&response, json, || format_reservation(reservation))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Prints all pages of a list, beginning with the response to `first`.
+async fn print_list(client: &Client, first: Request, as_json: bool) -> Result<ExitCode, Error> {
+    let mut table = Table::new(&["RESERVATION", "RESERVED", "CREATED", "EXPIRES", "ON EXPIRY"]);
+    let mut next = Some(first.clone());
+    while let Some(request) = next {
+        let page: OpenReservations = client.call(&request).await?.json()?;
+        let text = if as_json {
+            to_json(&page) + "\n"
+        } else {
+            table.format_rows(page.reservations.iter().map(to_cells))
+        };
+        if !terminal::print(text.as_bytes())? {
+            break;
+        }
+        next = page.cursor.map(|cursor| first.clone().parameter("cursor", cursor));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn to_cells(open: &OpenReservation) -> [String; 5] {
+    let costs = Vec::from_iter(open.reserved.iter().map(|(limit, cost)| format!("{limit}={cost}")));
+    [
+        open.reservation.clone(),
+        costs.join(","),
+        time::format_millis(open.created_time),
+        time::format_millis(open.expires_time),
+        format!("{:?}", open.on_expiry).to_lowercase(),
+    ]
 }
 
 fn format_reservation(

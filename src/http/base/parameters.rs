@@ -123,6 +123,19 @@ parameters! {
         cursor: Option<String>,
     }
 
+    /// The parameters of `GET /reservations`.
+    struct ReservationsParameters {
+        /// As in `/check`.
+        #[schemars(example = &"acme")]
+        identifier: Name,
+        /// Only the limiters of this type.
+        r#type: Option<Name>,
+        /// The maximum number of reservations.
+        limit: Option<Integer<1, { USAGE_LIMIT_MAX as u64 }>>,
+        /// The `cursor` of the previous page of the same list.
+        cursor: Option<String>,
+    }
+
     /// The parameters of `GET /terms`.
     struct IdentifierParameters {
         /// As in `/check`.

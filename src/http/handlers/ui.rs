@@ -58,6 +58,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "views/customer.js",
     "views/customer-card.js",
     "views/customer-history.js",
+    "views/customer-reservations.js",
     "views/limit-editor.js",
     "views/limiter-change.js",
     "views/overview.js",

@@ -53,6 +53,15 @@ pub(crate) fn describe_reservation(operation: Operation<'_>) -> Operation<'_> {
         .error_statuses(&[409, 507])
 }
 
+pub(crate) fn describe_confirm(operation: Operation<'_>) -> Operation<'_> {
+    describe_reservation(operation).response_for_status::<api::Decision>(429).response_header(
+        429,
+        "Retry-After",
+        "Seconds to wait, if that can help.",
+        "integer",
+    )
+}
+
 pub(crate) fn describe_commit(operation: Operation<'_>) -> Operation<'_> {
     let note = "Unless `onExpiry` is `charge`, a reservation of a metered limit can be committed for 35 days, even if it has \
         expired. A repeat bills nothing, and after about five minutes gets a 404 `unknown_reservation`.";

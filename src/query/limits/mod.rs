@@ -1,5 +1,6 @@
-//! Reads of metered usage and of prepaid credits.
+//! Reads of metered usage, prepaid credits and reservations.
 
 pub mod accounts;
 pub mod grants;
+pub mod reservations;
 pub mod usage;

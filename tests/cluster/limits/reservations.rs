@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::billing::{check, now_ms, policy, with_token};
+use super::billing::{check, now_ms, policy, post, usage_log, with_token};
 use crate::support::{Api, Response, Setup, TestCluster, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -392,4 +392,104 @@ async fn renewal_restores_the_original_ttl_but_never_shortens_a_reservation() {
     let extended = extend(json!({"ttlMs": HOUR_MS})).await;
     assert!(extended["expiresInMs"].as_u64() > Some(TTL_MS), "{extended}");
     assert_eq!(extend(json!({})).await["expiresTime"], extended["expiresTime"]);
+}
+
+/// Makes a reservation, and waits until it has expired.
+async fn reserve_and_expire(api: &Api, body: &Value) -> String {
+    let id = reserve(api, 1, body).await;
+    settle(api, 1, &id, "extend", json!({"ttlMs": 1})).await;
+    wait_until("the reservation has expired", async || {
+        let response = settle(api, 1, &id, "extend", json!({"ttlMs": 1})).await;
+        if response.status == 409 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    id
+}
+
+fn tokens_of(identifier: &str, tokens: u64) -> Value {
+    json!({"type": "api", "identifier": identifier, "cost": {"tokens": tokens}})
+}
+
+/// Returns the ids of the open reservations of `acme`, which it reads one per page.
+async fn list_open(api: &Api) -> Vec<String> {
+    let first = "/reservations?type=api&identifier=acme&limit=1";
+    let mut ids = Vec::new();
+    let mut next = Some(first.to_owned());
+    while let Some(path) = next {
+        let page = api.get(1, &path).await.json();
+        let items = page["reservations"].as_array().expect("reservations");
+        assert!(items.len() <= 1);
+        ids.extend(items.iter().map(|item| item["reservation"].as_str().unwrap().to_owned()));
+        next = page["cursor"].as_str().map(|cursor| format!("{first}&cursor={cursor}"));
+    }
+    ids
+}
+
+#[tokio::test]
+async fn expired_reservation_is_confirmed_for_all_its_parts_or_none() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    api.put(1, "/admin/policies/api", &policy(100, now_ms(api).await)).await;
+    let parts = json!({"checks": [tokens_of("acme", 60), tokens_of("team", 60)], "ttlMs": HOUR_MS});
+    let job = reserve_and_expire(api, &parts).await;
+    let rival = reserve(api, 1, &tokens_of("team", 60)).await;
+    let tokens_left = async || check(api, 0).await.json()["limits"][1]["remaining"].clone();
+
+    let denied = settle(api, 1, &job, "confirm", json!({})).await;
+    assert_eq!(denied.status, 429);
+    assert_eq!(denied.json()["reason"], "open_reservations");
+    assert_eq!(tokens_left().await, 100);
+
+    settle(api, 1, &rival, "release", json!({})).await;
+    for _ in 0..2 {
+        assert_eq!(settle(api, 1, &job, "confirm", json!({})).await.json()["state"], "open");
+        assert_eq!(tokens_left().await, 40);
+    }
+    settle(api, 1, &job, "commit", json!({"cost": 10})).await;
+    assert_eq!(tokens_left().await, 90);
+    settle(api, 1, &job, "confirm", json!({})).await.problem(409, "reservation_settled");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn support_lists_what_a_customer_holds_and_releases_it() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
+    let api = cluster.api();
+    api.put(1, "/admin/policies/api", &policy(100, now_ms(api).await)).await;
+    let app = with_token(api, "app", "check", &[]).await;
+    let support = with_token(api, "support", "billing", &["api:"]).await;
+    let stranger = with_token(api, "stranger", "billing", &["other:"]).await;
+
+    let mut body = tokens_of("acme", 10);
+    reserve_and_expire(&app, &body).await;
+    let committed = reserve(&app, 1, &body).await;
+    settle(&app, 1, &committed, "commit", json!({})).await;
+    reserve(&app, 1, &tokens_of("globex", 10)).await;
+    body["onExpiry"] = json!("charge");
+    let unbilled = reserve_and_expire(&app, &body).await;
+    let open =
+        post(&app, "/reserve", json!({"cost": {"tokens": 80}, "ttlMs": HOUR_MS})).await.json();
+    let open = open["reservation"].as_str().unwrap();
+    assert_eq!(list_open(&support).await, [open, &unbilled]);
+
+    let path = format!("/reservations/{open}");
+    stranger
+        .get(1, "/reservations?type=api&identifier=acme")
+        .await
+        .problem(403, "name_not_allowed");
+    assert_eq!(
+        stranger.get(1, "/reservations?identifier=acme").await.json(),
+        json!({"reservations": []})
+    );
+    stranger.delete(1, &path).await.problem(404, "unknown_reservation");
+    app.delete(1, &path).await.problem(403, "scope_missing");
+
+    assert_eq!(support.delete(1, &path).await.json()["state"], "released");
+    assert_eq!(list_open(&support).await, [unbilled]);
+    assert_eq!(check(&app, 80).await.status, 200);
+    let log = usage_log(api).await;
+    let release = log.iter().find(|entry| entry["action"] == "release").expect("a release");
+    assert_eq!(
+        release["details"],
+        json!({"reservation": open, "reserved": {"hour": 1, "tokens": 80}, "author": "support"})
+    );
 }

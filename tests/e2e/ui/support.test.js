@@ -232,3 +232,19 @@ test("results do not stay on the screen after the token is replaced", async () =
   await page.locator("tbody").waitFor({ state: "detached" });
   await page.context().close();
 });
+
+test("what is held: support sees an open reservation, is warned, and releases it", async () => {
+  const job = { type: "api", identifier: "initech", cost: { tokens: 800 }, ttlMs: 3_600_000 };
+  const { reservation } = await post("app", "/reserve", job);
+  const page = await openAsSupport("#/customer?identifier=initech");
+  const held = "1 of “minute”, 800 of “tokens”";
+  assert.deepEqual((await readTable(page, "Open reservations"))[0].slice(0, 3), [reservation, "api", held]);
+
+  await page.getByRole("button", { name: "Release…" }).click();
+  const dialog = page.getByRole("dialog");
+  await dialog.getByText("If its job is still running, that job will be free.").waitFor();
+  await dialog.getByRole("button", { name: "Release", exact: true }).click();
+  assert.deepEqual((await readTable(page, "Timeline"))[0].slice(2), ["Release", `${reservation} held ${held}.`, "sam"]);
+  await post("app", "/reserve", job);
+  await page.context().close();
+});

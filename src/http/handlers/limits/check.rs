@@ -342,7 +342,7 @@ fn to_reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResu
 }
 
 /// Builds the response for a decision.
-fn decision_response(
+pub(super) fn decision_response(
     standard_headers: Option<StandardHeaders>,
     decision: &Decision,
     form: ResponseForm,

@@ -6,6 +6,7 @@ pub(crate) mod denials;
 pub(crate) mod domains;
 pub(crate) mod envoy;
 pub(crate) mod grants;
+pub(crate) mod holds;
 pub(crate) mod limiters;
 mod listing;
 pub(crate) mod policies;

@@ -24,7 +24,7 @@ use tallykeep_machine::{
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::deadline;
 
-use super::check;
+use super::check::{self, ResponseForm};
 use crate::base::body::Payload;
 use crate::base::budget::Client;
 use crate::base::error::{self, HttpResult, Problem};
@@ -243,14 +243,24 @@ pub(crate) async fn release(
     uri: Uri,
     body: Payload,
 ) -> HttpResult {
+    reject_fields(body)?;
+    Ok(json_response(&settle(&api, scope, &uri, Settlement::Release).await?))
+}
+
+/// `DELETE /reservations/{reservation}`: releases a reservation for support, and records that in the usage log.
+pub(crate) async fn cancel(State(api): ApiState, scope: ObjectScope, uri: Uri) -> HttpResult {
+    Ok(json_response(&settle(&api, scope, &uri, Settlement::Cancel).await?))
+}
+
+/// Accepts only an empty body or an empty object, because a caller that sends a `cost` expects it to have an effect.
+fn reject_fields(body: Payload) -> Result<()> {
     #[derive(serde::Deserialize)]
     struct NoFields {}
 
-    // A caller that sends a `cost` expects a part of the reservation to remain billed.
     if !body.bytes().is_empty() {
         body.parse_strict::<NoFields>()?;
     }
-    Ok(json_response(&settle(&api, scope, &uri, Settlement::Release).await?))
+    Ok(())
 }
 
 /// `POST /reservations/{reservation}/extend`: sets a new expiry time, or renews the original ttl.
@@ -262,9 +272,31 @@ pub(crate) async fn extend_reservation(
 ) -> HttpResult {
     let api::Extend { ttl_ms } = body.parse_strict()?;
     let settlement = Settlement::Extend { ttl_ms: ttl_ms.map(|ttl_ms| ttl_ms.get()) };
-    let mut extended = settle(&api, scope, &uri, settlement).await?;
-    extended.expires_in_ms = Some(extended.expires_time.saturating_sub(api.cluster.now_ms()));
-    Ok(json_response(&extended))
+    let extended = settle(&api, scope, &uri, settlement).await?;
+    Ok(build_extension_response(&api, extended))
+}
+
+/// `POST /reservations/{reservation}/confirm`: renews a reservation or, if it has expired, decides it again.
+pub(crate) async fn confirm(
+    State(api): ApiState,
+    scope: ObjectScope,
+    uri: Uri,
+    body: Payload,
+) -> HttpResult {
+    reject_fields(body)?;
+    let id = authorize_path(&api, &scope, &uri).await?;
+    let operation = build_settlement(&scope, id, Settlement::Confirm);
+    match api.proposer.execute(None, operation).await?.outcome {
+        Outcome::Checked(denial) => {
+            check::decision_response(api.standard_headers, &denial, ResponseForm::Full)
+        }
+        outcome => Ok(build_extension_response(&api, to_settled(id, outcome)?)),
+    }
+}
+
+fn build_extension_response(api: &Api, reservation: api::Reservation) -> Response {
+    let expires_in_ms = Some(reservation.expires_time.saturating_sub(api.cluster.now_ms()));
+    json_response(&api::Reservation { expires_in_ms, ..reservation })
 }
 
 /// `POST /settle/batch`: commits or releases several reservations, independently.
