@@ -5,7 +5,7 @@ import { type AuditEntry, type AuditLog, type AuditResult, getLog, validateEntry
 import type { AuditPage, AuditQuery, ExportQuery, FeedPage, FeedQuery } from "./audit/reader.js";
 import { exportEntries, readPage } from "./audit/reader.js";
 import type { WaitUntil } from "./env.js";
-import { expectField, parseReply, type Reply } from "./error.js";
+import { expectField } from "./error.js";
 import type { Check, Cost, Limits, RateLimitResult } from "./limits/check.js";
 import { buildCheck, normalizeIdentifier, parseResult, validateCost } from "./limits/check.js";
 import { DEFAULT_TTL_MS } from "./limits/fallback.js";
@@ -158,7 +158,7 @@ export class Client {
     return await this.#reserve({ checks }, checks, options);
   }
 
-  /** Returns a handle for a reservation, which another process may have made. It settles like the original. */
+  /** Returns a handle for a reservation, such as a queued job's. Call `run` on a new handle for each attempt. */
   reservation(id: string, { ctx }: ContextOption = {}): Reservation {
     validateName("id", id);
     return new Reservation(this.#limiter, id, [], ctx);
@@ -201,7 +201,7 @@ export class Client {
 
   /** Returns one page of metered usage. The token needs the scope `read` or `billing`. */
   async queryUsage(query: UsageQuery = {}): Promise<UsagePage> {
-    return expectField("usage query", await this.#get("/usage", parseQuery(query)), "periods");
+    return expectField("usage query", await this.#limiter.route.read("/usage", parseQuery(query)), "periods");
   }
 
   /** Grants credits. Repeating a grant changes nothing. The token needs the scope `billing`. */
@@ -219,12 +219,12 @@ export class Client {
 
   /** Returns one page of the credits of one or all customers. The token needs the scope `read` or `billing`. */
   async listGrants(query: GrantQuery = {}): Promise<Grants> {
-    return expectField("grant query", await this.#get("/grants", parseQuery(query)), "grants");
+    return expectField("grant query", await this.#limiter.route.read("/grants", parseQuery(query)), "grants");
   }
 
   /** Returns the terms of an identifier. The token needs the scope `read` or `billing`. */
   async getTerms(account: Account): Promise<Terms> {
-    return expectField("query of terms", await this.#get("/terms", parseAccount(account)), "limits");
+    return expectField("query of terms", await this.#limiter.route.read("/terms", parseAccount(account)), "limits");
   }
 
   /**
@@ -290,11 +290,13 @@ export class Client {
    * acknowledges nothing for a timeout, the rest is written to the console.
    */
   async flush(): Promise<void> {
-    const { settlements, fallback } = this.#limiter;
-    await Promise.all([settlements.flush(), fallback.reports?.outbox.flush(), this.#log.outbox.flush()]);
+    await Promise.all([this.#limiter.flush(), this.#log.outbox.flush()]);
   }
 
-  /** Commits what each running `Reservation.run` has recorded, and then flushes. Call it before the program exits. */
+  /**
+   * Commits what each running `Reservation.run` has recorded, and then flushes. Call it before the program exits. A
+   * `run` of a handle from {@link reservation} only stops renewing, and still commits if it succeeds.
+   */
   async close(): Promise<void> {
     for (const abort of this.#limiter.settlements.openScopes) void abort();
     await this.flush();
@@ -329,12 +331,6 @@ export class Client {
     if (options.idempotencyKey !== undefined) return waitForTurn(options, attempt);
     const release = async (late: Promise<ReservationResult>) => (await late).reservation?.release();
     return waitForTurn(options, attempt, (late) => limiter.settlements.expect(release(late), ctx));
-  }
-
-  async #get(path: string, query: object): Promise<Reply> {
-    const parameters = new URLSearchParams(Object.entries(query).filter(([, value]) => value !== undefined));
-    const { status, text, response } = await this.#limiter.route.get(path, parameters);
-    return parseReply({ status, text: (await response?.text()) ?? text });
   }
 }
 

@@ -1,5 +1,7 @@
 /** The client's error type, and the conversion of error responses to it. */
 
+import type { RateLimitResult } from "./limits/check.js";
+
 /** The codes of a 5xx which guarantee that nothing was changed. */
 const UNAPPLIED_CODES = [
   "idempotency_keys_full",
@@ -52,6 +54,29 @@ export class TallykeepError extends Error {
   }
 }
 
+/** `run` could not confirm the hold of a reservation that was given by its id, so the work did not run. */
+export class ReservationError extends TallykeepError {
+  /**
+   * `denied` if the limits no longer cover an expired reservation, or the cluster cannot decide that now. Otherwise the
+   * reservation is already `committed` or `released`, or it is `unknown`, as it is five minutes after either.
+   */
+  readonly reason: "denied" | "committed" | "released" | "unknown";
+  /** The denial, with its own reason and its retry time. Undefined for the other reasons. */
+  readonly result: RateLimitResult | undefined;
+
+  constructor(id: string, reason: ReservationError["reason"], detail?: string, result?: RateLimitResult) {
+    const message = `the reservation ${id} is ${reason}${detail === undefined ? "" : `: ${detail}`}`;
+    super(message, { retryable: result?.retryAfterMs !== undefined });
+    this.name = "ReservationError";
+    this.reason = reason;
+    this.result = result;
+  }
+}
+
+export function hasCode(error: unknown, code: string): boolean {
+  return error instanceof TallykeepError && error.code === code;
+}
+
 /** @param other The error of another node, which the timeout would otherwise hide. */
 export function timeoutError(other?: Error): TallykeepError {
   return new TallykeepError(`no response within the timeout${other ? `; ${other.message}` : ""}`, { retryable: true });
@@ -76,7 +101,7 @@ export function mayHaveBeenApplied(status: number, code: string | undefined): bo
  * errors.
  */
 export function isUndecided(error: unknown): error is TallykeepError {
-  if (!(error instanceof TallykeepError)) return false;
+  if (!(error instanceof TallykeepError) || error instanceof ReservationError) return false;
   return error.status === undefined ? error.retryable : isTemporary(error.status, error.code);
 }
 

@@ -40,7 +40,7 @@ test("the npm package can be installed and imported without its optional peer de
   );
   assert.ok(files.some(({ path }) => path === "LICENSE"));
   const { stdout } = await run(process.execPath, ["main.js"], { cwd: directory });
-  const classes = ["Client", "LimiterStub", "TallykeepError"];
+  const classes = ["Client", "LimiterStub", "ReservationError", "TallykeepError"];
   const functions = [
     "checkRateLimit",
     "durableObjects",

@@ -60,7 +60,7 @@ test("a scope renews halfway to each expiry, at most every 100 ms, until it ends
   assert.deepEqual(renewalsMs, [1_000, 1_300, 1_400]);
 });
 
-test("a handle from an id first renews 500 ms into its scope, and follows a manual extension", async (t) => {
+test("a handle from an id renews when its scope begins, and follows a manual extension", async (t) => {
   const { client, pass, renewalsMs } = setUp(t);
   const reservation = client.reservation("a");
   await pass(1_000);
@@ -69,7 +69,7 @@ test("a handle from an id first renews 500 ms into its scope, and follows a manu
     await reservation.extend(400);
     await pass(1_000);
   });
-  assert.deepEqual(renewalsMs, [1_500, 1_800]);
+  assert.deepEqual(renewalsMs, [1_000, 1_800]);
 });
 
 test("neither a short scope nor a handle outside a scope renews", async (t) => {

@@ -78,6 +78,7 @@ test("a reservation counts its estimated cost until the actual cost is committed
   await second.reservation.release();
   assert.deepEqual(await getRemaining(), [9, 75]);
   await assert.rejects(client.reservation(ID).commit(), { status: 404, code: "unknown_reservation" });
+  await assert.rejects(client.reservation(ID).run(assert.fail), { reason: "unknown" });
 });
 
 test("a concurrency limit denies requests until the open reservation ends", async (t) => {

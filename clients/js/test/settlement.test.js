@@ -36,7 +36,8 @@ function captureReports(t) {
  */
 async function setUp(t, intercept = () => {}) {
   const batches = [];
-  const node = await startFakeNode(t, async ({ headers }, response, body) => {
+  const node = await startFakeNode(t, async ({ url, headers }, response, body) => {
+    if (url.includes("/extend")) return json(response, 200, { expiresInMs: 60_000 });
     const [[kind, items]] = Object.entries(JSON.parse(body));
     batches.push({ kind, items, key: headers["idempotency-key"] });
     await intercept(kind, response);
@@ -158,19 +159,13 @@ test("reservation.run keeps its result, and reports every rejected commit with i
   assert.equal(listReports().length, 2);
 });
 
-test("a handle from the id local throws on commit, and reports the commit at the end of its scope", async (t) => {
-  const listReports = captureReports(t);
+test("a handle from the id local can neither commit nor run", async (t) => {
   const { client, batches } = await setUp(t);
   const reservation = client.reservation("local");
   await assert.rejects(reservation.commit(7), { code: "local_reservation", retryable: false });
-  reservation.record(8);
-  assert.equal(await reservation.run(() => "served"), "served");
+  await assert.rejects(reservation.run(assert.fail), { reason: "unknown", retryable: false });
   await reservation.extend(1_000);
   await reservation.release();
-  assert.deepEqual(
-    listReports().map(({ cost, mayBeBilled }) => [cost, mayBeBilled]),
-    [[8, false]],
-  );
   assert.deepEqual(batches, []);
 });
 
@@ -326,4 +321,22 @@ test("an explicit commit that gets a 401 or 404 is reported, and its scope sends
     listReports().map(({ cost, reserved }) => [cost.tokens, reserved[0].identifier]),
     times(2, () => [1800, "a"]),
   );
+});
+
+test("the fallback applies the number in a commit to the limits that count the work", async (t) => {
+  captureErrors(t);
+  const limits = ["calls", "tokens"].map((name) => ({ name, requests: 10, windowMs: 600_000 }));
+  for (const [reserved, cost, expected] of [
+    [{ tokens: 8 }, 7, [9, 3]],
+    [{ tokens: 8 }, 0, [10, 10]],
+    [8, 7, [3, 3]],
+  ]) {
+    const { client } = await setUp(t, (_, response) => problem(response, 507, "objects_full"));
+    await (await client.reserve({ ...CHECK, limits, cost: reserved })).reservation.commit(cost);
+    const result = await client.check({ ...CHECK, limits, cost: 0 });
+    assert.deepEqual(
+      result.limits.map(({ remaining }) => remaining),
+      expected,
+    );
+  }
 });

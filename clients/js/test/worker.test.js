@@ -151,6 +151,26 @@ test("a Worker bills usage allowed during an outage only if the check was given 
   assert.match(worker.output(), /"identifier":"without"/);
 });
 
+test("a Worker releases a reservation in doubt after its response, and then reports the work", async (t) => {
+  const node = await startFakeNode(t, (_, response) => {
+    if (node.requests.length === 1) return problem(response, 503, "unknown_outcome", { "Retry-After": "600" });
+    json(response, 200, { results: [{ status: 200, ...ALLOWED, reservation: "orphan", state: "any" }] });
+  });
+  const source = `
+    import { Client } from "tallykeep-client";
+    const client = new Client({ endpoints: ["${node.endpoint}"], fallback: "allow", timeoutMs: 60_000 });
+    export default {
+      async fetch(request, _, ctx) {
+        const { reservation } = await client.reserve({ identifier: "a", type: "t", onExpiry: "charge", ctx });
+        return new Response(await reservation.commit(7));
+      },
+    };`;
+  await startWorker(t, { "worker.js": source });
+  for (const text of ['"orphan","action":"release"', '"cost":7']) {
+    await waitFor(`${text} arrives`, () => node.requests.some(({ body }) => body.includes(text)));
+  }
+});
+
 test("a Worker resends a failed audit entry only if logAudit was given its execution context", async (t) => {
   let hasRecovered = false;
   const node = await startFakeNode(t, (_, response, body) => {

@@ -324,7 +324,9 @@ def test_client_does_not_charge_outage_usage_that_the_cluster_may_already_have_b
     nodes: Nodes, fault: str, next_fault: str
 ) -> None:
     (node,) = nodes(serve)
-    calls = [Client.check, partial(Client.reserve, on_expiry="charge"), Client.reserve]
+    # Without the caller's key, the client would release the reservation: see test_orphans.py.
+    reserve = partial(Client.reserve, idempotency_key="own")
+    calls = [Client.check, partial(reserve, on_expiry="charge"), reserve]
 
     def fail(reply: Reply, request: ReceivedRequest) -> None:
         node.handler = FAULTS[next_fault]
@@ -394,8 +396,6 @@ def test_only_the_first_commit_or_release_of_a_reservation_is_resent_after_an_ou
     (node,) = nodes(FAULTS["overloaded"])
     client = connect([node.endpoint])
     settled: set[tuple[str, str]] = set()
-    with pytest.raises(ZeroDivisionError), client.reservation("a"):
-        _ = 1 / 0
     for call in (client.reservation("b").release, client.reservation("b").commit):
         with pytest.raises(OutageError):
             call()
@@ -408,8 +408,8 @@ def test_only_the_first_commit_or_release_of_a_reservation_is_resent_after_an_ou
         grant(reply, request)
 
     node.handler = settle
-    wait_for("all are resent", lambda: len(settled) >= 3)
-    assert settled == {("a", "commit"), ("b", "release"), ("c", "commit")}
+    wait_for("all are resent", lambda: len(settled) >= 2)
+    assert settled == {("b", "release"), ("c", "commit")}
 
 
 # A pair of a cost and the months in which it may be billed. Months are numbered 0 and 1. If the set

@@ -29,6 +29,7 @@ from tallykeep import (
     OutageError,
     ProtocolError,
     RequestError,
+    ReservationError,
 )
 from tallykeep_testing.installed import InstalledCluster
 from tallykeep_testing.wait import wait_for
@@ -135,6 +136,8 @@ def test_reserved_cost_counts_immediately_and_can_be_settled_only_once(
         assert remaining() == 8
     assert expect_rejection(reservation.release) == (409, "reservation_settled")
     assert expect_rejection(client.reservation("r-1").commit) == (404, "unknown_reservation")
+    with pytest.raises(ReservationError, match="r-1 is unknown"), client.reservation("r-1"):
+        pytest.fail("the work ran")
 
     checks = [Check(name, "llm", limits=limits, cost={"tokens": 5}), Check(name, "o", 5, HOUR_MS)]
     decision, reservation = client.reserve_all(checks, on_expiry="charge")

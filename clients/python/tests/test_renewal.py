@@ -48,7 +48,7 @@ def test_reservation_is_renewed_only_in_a_block_that_outlasts_half_of_its_ttl(
         reserve(disabled, "disabled"),
         client.reservation("worker"),
     ):
-        wait_for_renewals(node, "worker", 1)
+        wait_for_renewals(node, "worker", 2)
         wait_for_renewals(node, "long", 2)
     assert count_renewals(node, "long") <= (time.monotonic() - start_s) * 10 + 1
     assert [count_renewals(node, id) for id in ("queued", "short", "disabled")] == [0, 0, 0]

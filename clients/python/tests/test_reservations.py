@@ -19,7 +19,9 @@ from tallykeep import (
     AsyncClient,
     AsyncReservation,
     Client,
+    Limit,
     RequestError,
+    ReservationError,
     TallykeepError,
     _batches,
     _reports,
@@ -110,19 +112,18 @@ def test_each_rejected_commit_at_the_end_of_a_block_is_logged_instead_of_raised(
 
 
 def test_handle_made_from_the_id_local_reports_that_it_cannot_bill(
-    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
+    connect: Connect, nodes: Nodes
 ) -> None:
     (node,) = nodes(grant)
     client = connect([node.endpoint])
     with pytest.raises(ValueError, match="during an outage"):
         client.reservation("local").commit(5)
-    with client.reservation("local") as reservation:
-        reservation.extend(1_000)
-        reservation.release()
-    with client.reservation("local") as reservation:
-        reservation.record(7)
-    (report,) = list_reports(caplog)
-    assert '"cost":7' in report
+    reservation = client.reservation("local")
+    with pytest.raises(ReservationError, match="during an outage") as raised, reservation:
+        pytest.fail("the work ran")
+    assert raised.value.reason == "unknown"
+    reservation.extend(1_000)
+    reservation.release()
     assert node.requests == []
 
 
@@ -177,7 +178,7 @@ def test_leaving_the_with_block_commits_as_failed_after_the_server_rejects_an_ex
 
     # The `with` block raises, and the server then rejects the automatic commit. The client must log
     # the failed commit, because raising a second error would hide the ZeroDivisionError.
-    reservation = client.reservation("b")
+    _, reservation = client.reserve("b", "llm")
     reservation.record({"typo": 1})
     with pytest.raises(ZeroDivisionError), reservation:
         _ = 1 / 0
@@ -364,17 +365,15 @@ def test_commit_is_delivered_even_if_its_event_loop_shuts_down_first(
 def test_a_commit_that_is_undelivered_at_exit_is_logged(nodes: Nodes, tmp_path: Path) -> None:
     log = tmp_path / "usage.log"
     program = f"""
-    import contextlib, logging
+    import logging
     logging.basicConfig(filename={str(log)!r}, format="%(message)s")
-    with contextlib.suppress(ZeroDivisionError):
-        with Client(sys.argv[1:], timeout_s=0.2).reservation("a") as reservation:
-            reservation.record(5)
-            1 / 0
+    with Client(sys.argv[1:], timeout_s=0.2).reservation("a") as reservation:
+        reservation.record(5)
     """
     (node,) = nodes(FAULTS["overloaded"])
     run_script(tmp_path, program, node.endpoint)
     logged = [json.loads(line) for line in log.read_text().splitlines() if line.startswith("{")]
-    assert logged == [{"reservation": "a", "action": "commit", "cost": 5, "failed": True}]
+    assert logged == [{"reservation": "a", "action": "commit", "cost": 5}]
 
 
 def test_closing_the_client_inside_the_with_block_of_a_reservation_commits_the_recorded_cost(
@@ -533,3 +532,20 @@ def test_rejected_explicit_commit_is_logged_and_its_block_sends_no_other(
     (report,) = list_reports(caplog)
     assert '{"tokens":1800}' in report
     assert '"identifier":"a"' in report
+
+
+@pytest.mark.parametrize(
+    ("reserved", "cost", "remaining"),
+    [({"tokens": 8}, 7, [9, 3]), ({"tokens": 8}, 0, [10, 10]), (8, 7, [3, 3])],
+)
+def test_fallback_applies_the_number_in_a_commit_to_the_limits_that_count_the_work(
+    nodes: Nodes, reserved: Any, cost: int, remaining: list[int]
+) -> None:
+    (node,) = nodes(FAULTS["overloaded"])
+    limits = [Limit(10, 600_000, name=name) for name in ("calls", "tokens")]
+    with Client([node.endpoint]) as client:
+        _, reservation = client.reserve("a", limits=limits, cost=reserved)
+        assert reservation is not None
+        reservation.commit(cost)
+        decision = client.check("a", limits=limits, cost=0)
+    assert [limit.remaining for limit in decision.limits] == remaining

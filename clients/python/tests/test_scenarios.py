@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from conftest import Connect, Stop
-from tallykeep import Check, Limit, TallykeepError
+from tallykeep import Check, Limit, ReservationError, TallykeepError
 from tallykeep_testing import ROOT
 from tallykeep_testing.installed import InstalledCluster
 from test_cluster import unique_name
@@ -98,8 +98,12 @@ class Caller:
             arguments["idempotency_key"] = self._identifier + fields["idempotencyKey"]
         return arguments
 
-    def _use_reservation(self, step: dict[str, Any], call: str, arguments: dict[str, Any]) -> None:
+    def _use_reservation(self, step: dict[str, Any], call: str, arguments: dict[str, Any]) -> Any:
         reservation = self._reservations[step["on"]]
+        if call == "fail_to_confirm":
+            with pytest.raises(ReservationError) as raised, reservation:
+                pytest.fail("the work ran")
+            return raised.value
         if call == "hand_over":
             self._reservations[step["as"]] = self._worker.reservation(reservation.id)
         elif call == "finish":
@@ -110,6 +114,7 @@ class Caller:
                 _ = 1 / 0
         else:
             getattr(reservation, call)(*arguments.values())
+        return None
 
     def _lose_leader(self, steps: list[dict[str, Any]], callers: int, rounds: int) -> None:
         leader = self._cluster.leader()

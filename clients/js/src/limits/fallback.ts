@@ -30,8 +30,10 @@ interface DecideOptions {
   listsResults?: boolean;
   /** Set for a reservation, which is reported only when it is settled. */
   ttlMs?: number | undefined;
-  /** Whether the cluster may bill the request although no decision arrived. It is then not reported. */
+  /** Whether the cluster may bill the request although no decision arrived. */
   mayBeBilled?: boolean | undefined;
+  /** A request that may be billed is reported only once this has resolved. */
+  released?: Promise<void> | undefined;
   ctx?: WaitUntil | undefined;
 }
 
@@ -80,7 +82,8 @@ export class Fallback {
    * Decides checks atomically: either all are counted, or none.
    * @param error The reason why the cluster returned no decision.
    */
-  decide(checks: readonly Check[], error: unknown, { listsResults, ttlMs, mayBeBilled, ctx }: DecideOptions): Decision {
+  decide(checks: readonly Check[], error: unknown, options: DecideOptions): Decision {
+    const { listsResults, ttlMs, mayBeBilled, released, ctx } = options;
     this.failures.recordFailure(error);
     const nowMs = Date.now();
     const mode = this.#settings?.fallback ?? "local";
@@ -91,7 +94,7 @@ export class Fallback {
     const isHopeless = checks.some((check, index) => this.#isHopeless(check, known[index], defined[index]));
     if (isHopeless && (isInvalid || mode !== "allow")) return { result: uncountedDenial("outage") };
     if (mode === "deny" || isInvalid || (mode === "local" && known.includes(undefined))) {
-      return { result: toOutageDenial({ ...uncountedDenial(), resetTime: Infinity }, nowMs) };
+      return { result: denyForNow() };
     }
     const limited = checks.map((check, index) => {
       const consulted = mode === "allow" ? [] : selectConsulted(known[index]!, check.cost);
@@ -107,18 +110,19 @@ export class Fallback {
     const report = (actual?: Cost, hasFailed = false) => {
       for (const [index, check] of checks.entries()) {
         const metered = defined[index]?.filter((limit) => limit.metered);
-        if (mayBeBilled || metered?.length === 0) continue;
+        if (metered?.length === 0) continue;
         const byDefault = mapCost(check.cost ?? 1, (amount) => (hasFailed ? 0 : amount));
         for (const cost of computeCharges(byDefault, actual, metered)) this.reports?.add(check, cost, nowMs, ctx);
       }
     };
     const result = { ...summary, ...details, counted: false };
     if (!result.allowed) return { result: toOutageDenial(result, nowMs) };
-    if (ttlMs === undefined) report();
+    if (ttlMs === undefined && !mayBeBilled) report();
     const settle: LocalHold["settle"] = (cost, atMs, hasFailed) => {
       validateCommit(cost, checks, defined);
       hold.settle(cost, atMs, hasFailed);
-      report(cost, hasFailed);
+      if (mayBeBilled) void released?.then(() => report(cost, hasFailed));
+      else report(cost, hasFailed);
     };
     return { result, hold: { ...hold, settle } };
   }
@@ -152,6 +156,11 @@ export class Fallback {
  */
 function isCostInvalid({ cost }: Check, applied: Limit[] | undefined, defined = applied): boolean {
   return applied !== undefined && (applied.some((one) => exceedsCapacity(cost, one)) || hasUnknownName(cost, defined!));
+}
+
+/** Returns a denial with the reason `outage`, for which no counter was consulted. */
+export function denyForNow(): RateLimitResult {
+  return toOutageDenial({ ...uncountedDenial(), resetTime: Infinity }, Date.now());
 }
 
 /** Gives a denial and its parts the reason `outage`, and limits their times to {@link RETRY_MS_MAX} from now. */

@@ -3,11 +3,12 @@
 import { type Check, PROBE, type RateLimitResult, uncountedDenial, parseResult } from "./check.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import type { WaitUntil } from "../env.js";
-import { isUndecided, batchItem, type Reply, parseReply, TallykeepError } from "../error.js";
+import { hasCode, isTemporary, isUndecided, batchItem, type Reply, parseReply } from "../error.js";
 import { Fallback } from "./fallback.js";
 import type { LocalHold } from "./local-counts.js";
+import { logOrphan, Orphans } from "./orphans.js";
 import { Settlements } from "./settlements.js";
-import { Batcher, type BatchItem } from "../transport/batcher.js";
+import { Batcher, type BatchItem, type Exchange } from "../transport/batcher.js";
 import { IS_WORKERS } from "../util/platform.js";
 import type { WireRequest, WireResponse } from "../transport/transport.js";
 
@@ -27,11 +28,13 @@ export type Resolve = (result: RateLimitResult, held?: string | LocalHold) => vo
 /** A call that is waiting for its decision. It is rejected only for programming or configuration errors. */
 export class PendingDecision implements BatchItem {
   readonly json: string;
+  /** Set for a reservation that is resent as an orphan. It resolves only if the cluster will not bill the orphan. */
+  released: Promise<void> | undefined;
 
   constructor(
     private readonly fallback: Fallback,
     readonly body: DecisionBody,
-    private readonly options: SendOptions,
+    readonly options: SendOptions,
     private readonly resolve: Resolve,
     private readonly reject: (error: unknown) => void,
   ) {
@@ -55,12 +58,13 @@ export class PendingDecision implements BatchItem {
     const { ctx, idempotencyKey } = this.options;
     // The first response was lost, and its reservation ended before the retry. A caller that repeats its own key may
     // have used that reservation, and must not get a second one.
-    const isLost = error instanceof TallykeepError && error.code === "reservation_expired" && !idempotencyKey;
+    const isLost = hasCode(error, "reservation_expired") && !idempotencyKey;
     if (!isLost && !isUndecided(error)) return this.reject(error);
     const { ttlMs, onExpiry } = this.body;
+    if (isLost && onExpiry === "charge") logOrphan(this, error);
     // A reservation whose response was lost cannot be committed, so the cluster bills it only on expiry.
     const mayBeBilled = request?.mayBeApplied && (ttlMs === undefined || onExpiry === "charge");
-    const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, ctx };
+    const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, released: this.released, ctx };
     const { result, hold } = this.fallback.decide(this.checks, error, options);
     this.resolve(result, hold);
   }
@@ -70,6 +74,7 @@ export class Limiter {
   readonly fallback: Fallback;
   readonly charges: Batcher;
   readonly settlements: Settlements;
+  readonly #orphans: Orphans;
   readonly #checks: Batcher<PendingDecision>;
   readonly #reservations: Batcher<PendingDecision>;
   /** The current outage and the error that caused it. Undefined if the last request got a decision. */
@@ -80,8 +85,9 @@ export class Limiter {
     this.fallback = new Fallback(route);
     this.charges = new Batcher(route, "charges");
     this.settlements = new Settlements(route);
+    this.#orphans = new Orphans(route, this.settlements);
     this.#checks = new Batcher(route, "checks", this.#exchange);
-    this.#reservations = new Batcher(route, "reservations", this.#exchange);
+    this.#reservations = new Batcher(route, "reservations", this.#exchangeReservations);
   }
 
   /** Decides a check, an atomic batch or a reservation, and calls `resolve` or `reject` once. */
@@ -94,6 +100,16 @@ export class Limiter {
     else if (body.ttlMs !== undefined) this.#reservations.add(pending, idempotencyKey);
     else if (isList) this.#sendAtomic(pending, idempotencyKey);
     else this.#checks.add(pending, idempotencyKey);
+  }
+
+  /** Waits for the background work so far, or abandons it once the cluster has acknowledged nothing for a timeout. */
+  async flush(): Promise<void> {
+    const startMs = performance.now();
+    // A cancelled call can leave an orphan, and an orphan can lead to a release and a report.
+    await Promise.all(this.settlements.expected);
+    await this.#orphans.outbox.flush(startMs);
+    const sinceMs = Math.max(startMs, this.#orphans.outbox.acknowledgedMs);
+    await Promise.all([this.settlements.outbox.flush(sinceMs), this.fallback.reports?.outbox.flush(sinceMs)]);
   }
 
   #sendAtomic(pending: PendingDecision, idempotencyKey: string | undefined): void {
@@ -113,6 +129,18 @@ export class Limiter {
       batch.flatMap(({ checks }, index) => ("allowed" in Object(batchItem(reply, index).body) ? checks : [])),
     );
     return reply;
+  };
+
+  readonly #exchangeReservations: Exchange<PendingDecision> = async (send, batch, request, deadlineMs) => {
+    let isDecided = false;
+    try {
+      const reply = await this.#exchange(send, batch);
+      isDecided = !isTemporary(reply.status, Object(reply.body).code);
+      return reply;
+    } finally {
+      // A caller may repeat its own key to get the reservation, which must then still be open.
+      if (!isDecided && request.mayBeApplied && deadlineMs !== undefined) this.#orphans.add(request, batch, deadlineMs);
+    }
   };
 
   /** Awaits a response, and records whether the request starts or ends an outage. */

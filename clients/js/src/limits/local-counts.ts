@@ -116,7 +116,7 @@ export class LocalCounts {
     for (const { check } of checks) this.#own.prune(this.#hashIdentifier(check), nowMs);
     const hold: LocalHold = {
       settle: (cost, atMs, hasFailed) => {
-        const actual = hasFailed && typeof cost !== "number" ? { ...computeFailedCost(all), ...cost } : cost;
+        const actual = computeActualCost(checks, cost, hasFailed);
         for (const [index, claim] of all.entries()) this.#settle(claim, snapshots[index]!, actual, atMs);
       },
       renew: (atMs) => {
@@ -204,11 +204,17 @@ export class LocalCounts {
   }
 }
 
-/** Returns the default cost of a failed commit (docs/reference/counting.md, rule 13). */
-function computeFailedCost(claims: readonly Claim[]): Record<string, number> {
-  const named = claims.flatMap(({ check }) => Object.keys(check.cost ?? {}));
-  const metered = claims.filter(({ limit }) => limit.metered).map(({ limit }) => limit.name);
-  return Object.fromEntries([...named, ...metered].map((name) => [name, 0]));
+/** Returns the cost that a commit counts (docs/reference/counting.md, rule 13). */
+function computeActualCost(
+  checks: readonly { check: Check; limits: readonly Limit[] }[],
+  stated: Cost | undefined,
+  hasFailed = false,
+): Cost | undefined {
+  const named = checks.flatMap(({ check }) => Object.keys(check.cost ?? {}));
+  const metered = checks.flatMap(({ limits }) => limits.filter((limit) => limit.metered).map(({ name }) => name));
+  const toWorkCost = (amount: number) => Object.fromEntries([...named, ...metered].map((name) => [name, amount]));
+  if (typeof stated === "number") return stated > 0 && named.length > 0 ? toWorkCost(stated) : stated;
+  return hasFailed ? { ...toWorkCost(0), ...stated } : stated;
 }
 
 /** The finalizer of MurmurHash3: each bit of the result depends on all bits of `value`. */

@@ -4,8 +4,6 @@ import { isUndecided } from "../error.js";
 
 const INTERVAL_MS_MIN = 100;
 const BACKOFF_MS_MAX = 5_000;
-/** When a scope first renews a reservation whose expiry it does not know. */
-const UNKNOWN_EXPIRY_DELAY_MS = 500;
 /** How long a scope renews, so that work that hangs does not keep its hold forever. */
 const DURATION_MS_MAX = 24 * 60 * 60 * 1000;
 
@@ -22,11 +20,10 @@ export class Renewal {
   constructor(private readonly renew: (signal: AbortSignal) => Promise<Lifetime>) {}
 
   /** Schedules the next renewal for the middle of `lifetime`. It replaces one that is scheduled or in flight. */
-  schedule(lifetime: Lifetime | undefined): void {
+  schedule(lifetime: Lifetime): void {
     this.cancel();
     this.#backoffMs = INTERVAL_MS_MIN;
-    if (lifetime === undefined) this.#setTimer(UNKNOWN_EXPIRY_DELAY_MS);
-    else this.#setTimer(lifetime.sentMs + Math.max(lifetime.leftMs / 2, INTERVAL_MS_MIN) - performance.now());
+    this.#setTimer(lifetime.sentMs + Math.max(lifetime.leftMs / 2, INTERVAL_MS_MIN) - performance.now());
   }
 
   cancel(): void {

@@ -2,9 +2,10 @@
 
 import { type Check, type Cost, type RateLimitResult, validateCost } from "./check.js";
 import type { WaitUntil } from "../env.js";
-import { expectField, parseReply, TallykeepError } from "../error.js";
+import { ReservationError, TallykeepError } from "../error.js";
 import { IS_WORKERS } from "../util/platform.js";
 import { validateInteger } from "../util/validate.js";
+import { confirm, extend, renewOrReadmit } from "./confirmation.js";
 import type { Limiter } from "./limiter.js";
 import type { LocalHold } from "./local-counts.js";
 import { type Lifetime, Renewal } from "./renewal.js";
@@ -17,6 +18,7 @@ export type ReservationResult = RateLimitResult &
 export const TTL_MS_MAX = 24 * 60 * 60 * 1000;
 /** The id of every reservation that the fallback allowed. These reservations do not exist in the cluster. */
 const LOCAL_ID = "local";
+const UNBILLABLE = "the fallback allowed this reservation, so it cannot be billed by its id; use charge instead";
 
 type ScopeOutcome = "succeeded" | "failed";
 
@@ -35,11 +37,14 @@ export class Reservation {
   readonly #checks: readonly Check[];
   readonly #ctx: WaitUntil | undefined;
   readonly #localHold: LocalHold | undefined;
-  /** Unknown for a handle that was made from an id, until it is extended. */
+  /** Unknown for a handle that was made from an id, until it is confirmed or extended. */
   #lifetime: Lifetime | undefined;
   /** Set only while a scope renews the reservation. */
   #renewal: Renewal | undefined;
   #recorded: Cost | undefined;
+  /** Whether the recorded cost is that of a failed attempt, which the next must not inherit. */
+  #isRecordStale = false;
+  #isInAttempt = false;
   #isSettled = false;
 
   /** @param held The id in the cluster, or the hold of a reservation of the fallback. */
@@ -63,6 +68,7 @@ export class Reservation {
    * @throws {TypeError} if `cost` is invalid.
    */
   record(cost: Cost): void {
+    this.#discardStaleRecord();
     this.#recorded = mergeCosts(this.#recorded, validateCost("cost", cost ?? NaN));
   }
 
@@ -73,11 +79,18 @@ export class Reservation {
    * If `work` throws, the recorded cost is committed, in which metered limits and those that the reserved `cost` names
    * count 0 by default. Other limits keep their reserved cost, so a failed call still counts as a request.
    *
-   * @throws only what `work` throws. A commit that cannot be billed is written to the console.
+   * With a handle from `client.reservation`, `work` is one attempt of a job. The hold is confirmed first. If `work`
+   * throws, the reservation stays open for the next attempt: release it after the final failure. Of concurrent
+   * attempts, the first commit counts, and the others do nothing.
+   *
+   * @throws {ReservationError} if the hold cannot be confirmed. `work` is not called then.
+   * @throws what `work` throws. A commit that cannot be billed is written to the console.
    */
   async run<Value>(work: (reservation: Reservation) => Value | PromiseLike<Value>): Promise<Value> {
     const { openScopes } = this.#limiter.settlements;
-    const abort = () => this.#endScope("failed");
+    if (this.#isFromId) await this.#beginAttempt();
+    // An attempt may still succeed after `close`, and no later attempt would then bill the job.
+    const abort = async () => (this.#isFromId ? this.#stopRenewal() : this.#endScope("failed"));
     // A Worker may drop a request without ending its scope.
     if (!IS_WORKERS) openScopes.add(abort);
     this.#startRenewal();
@@ -86,7 +99,7 @@ export class Reservation {
       await this.#endScope("succeeded");
       return value;
     } catch (error) {
-      await abort();
+      await this.#endScope("failed");
       throw error;
     } finally {
       openScopes.delete(abort);
@@ -97,8 +110,9 @@ export class Reservation {
    * Counts the real cost of the request. If it is less than the reserved cost, the difference is refunded. If it is
    * more, all of it is counted, even beyond the limit.
    *
-   * `cost` is a number for all limits, or an object with a number for each limit name. Limits that it omits have
+   * `cost` is a number, or an object with a number for each limit name. Limits that it omits have
    * their recorded cost, or else their reserved cost. A metered limit is billed only if it was reserved, if only with 0.
+   * If the reserved cost named limits, a number above 0 applies only to those and to metered limits.
    *
    * @throws {TypeError} if `cost` is invalid.
    * @throws {TallykeepError} during an outage, or if the cluster rejects the commit: 409 `reservation_settled` after a
@@ -126,28 +140,35 @@ export class Reservation {
   async extend(ttlMs: number): Promise<void> {
     validateInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
     if (this.id === LOCAL_ID) return;
-    this.#lifetime = await this.#postExtend({ ttlMs });
+    this.#lifetime = await extend(this.#limiter.route, this.id, { ttlMs });
     this.#renewal?.schedule(this.#lifetime);
   }
 
-  /** Without `ttlMs`, the cluster uses the reservation's own ttl, and never moves the expiry closer. */
-  async #postExtend(body: { ttlMs?: number }, signal?: AbortSignal): Promise<Lifetime> {
-    const { route } = this.#limiter;
-    const request = route.buildPost(`/reservations/${encodeURIComponent(this.id)}/extend`, JSON.stringify(body));
-    const sentMs = performance.now();
-    const reply = parseReply(await route.cluster.send({ ...request, signal }));
-    const { expiresInMs } = expectField<{ expiresInMs: number }>("extension", reply, "expiresInMs");
-    return { sentMs, leftMs: expiresInMs };
+  get #isFromId(): boolean {
+    return this.#checks.length === 0;
+  }
+
+  async #beginAttempt(): Promise<void> {
+    if (this.id === LOCAL_ID) throw new ReservationError(this.id, "unknown", UNBILLABLE);
+    this.#lifetime = await confirm(this.#limiter.route, this.#limiter.fallback, this.id);
+    this.#discardStaleRecord();
+    this.#isInAttempt = true;
+    this.#isSettled = false;
+  }
+
+  #discardStaleRecord(): void {
+    if (this.#isRecordStale) this.#recorded = undefined;
+    this.#isRecordStale = false;
   }
 
   #startRenewal(): void {
-    if (!this.#limiter.route.cluster.settings.renewReservations || this.#isSettled) return;
-    const hold = this.#localHold;
-    if (this.id === LOCAL_ID && hold === undefined) return;
-    this.#renewal ??= new Renewal(async (signal) =>
-      hold ? { sentMs: performance.now(), leftMs: hold.renew(Date.now()) } : this.#postExtend({}, signal),
-    );
-    this.#renewal.schedule(this.#lifetime);
+    const { route } = this.#limiter;
+    if (!route.cluster.settings.renewReservations || this.#isSettled) return;
+    this.#renewal ??= new Renewal(async (signal) => {
+      if (this.#localHold) return { sentMs: performance.now(), leftMs: this.#localHold.renew(Date.now()) };
+      return this.#isFromId ? renewOrReadmit(route, this.id, signal) : extend(route, this.id, {}, signal);
+    });
+    this.#renewal.schedule(this.#lifetime!);
   }
 
   #stopRenewal(): void {
@@ -157,6 +178,11 @@ export class Reservation {
 
   async #endScope(outcome: ScopeOutcome): Promise<void> {
     this.#stopRenewal();
+    this.#isInAttempt = false;
+    if (this.#isFromId && outcome === "failed") {
+      this.#isRecordStale = true;
+      return;
+    }
     if (this.#isSettled) return;
     // An error would replace the outcome of the work. The commit has been reported, or is being resent.
     await this.#settle("commit", this.#recorded, outcome).catch(() => {});
@@ -167,7 +193,8 @@ export class Reservation {
     const item: SettleItem = { reservation: this.id, action, cost };
     if (outcome === "failed") item.failed = true;
     const endsScope = outcome !== undefined;
-    const settlement = { item, checks: this.#checks, endsScope, mayBeSettled: false };
+    const endsAttempt = action === "commit" && (endsScope ? this.#isFromId : this.#isInAttempt);
+    const settlement = { item, checks: this.#checks, isUnawaited: endsScope, endsAttempt, mayBeSettled: false };
     const isFirst = !this.#isSettled;
     this.#isSettled = true;
     try {
@@ -185,8 +212,7 @@ export class Reservation {
 
   #settleLocally({ action, cost, failed }: SettleItem, isFirst: boolean): void {
     if (this.#localHold === undefined && action === "commit") {
-      const message = "the fallback allowed this reservation, so it cannot be billed by its id; use charge instead";
-      throw new TallykeepError(message, { code: "local_reservation", retryable: false });
+      throw new TallykeepError(UNBILLABLE, { code: "local_reservation", retryable: false });
     }
     if (!isFirst) return;
     this.#localHold?.settle(action === "release" ? 0 : cost, Date.now(), failed);

@@ -1,7 +1,7 @@
 /** Delivers commits and releases, whatever happens to their callers (docs/guide/clients.md). */
 
 import type { WaitUntil } from "../env.js";
-import { expectField, isUndecided, mayHaveBeenApplied, type Reply, TallykeepError } from "../error.js";
+import { expectField, hasCode, isUndecided, mayHaveBeenApplied, type Reply, TallykeepError } from "../error.js";
 import { Batcher } from "../transport/batcher.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import { Outbox, RESEND_MS } from "../transport/outbox.js";
@@ -9,6 +9,7 @@ import type { WireRequest } from "../transport/transport.js";
 import { FailureLog } from "../util/failure-log.js";
 import { IS_WORKERS } from "../util/platform.js";
 import type { Check, Cost } from "./check.js";
+import { readSettledState } from "./confirmation.js";
 
 /** Maximum number of settlements that are kept for resending. */
 const PENDING_MAX = 100_000;
@@ -23,8 +24,10 @@ export interface Settlement {
   readonly item: SettleItem;
   /** What was reserved. A handle that was made from an id has no checks. */
   readonly checks: readonly Check[];
-  /** Whether a scope's end has caused it, so that no caller receives its error. */
-  readonly endsScope: boolean;
+  /** Whether no caller receives its error, as at the end of a scope. */
+  readonly isUnawaited: boolean;
+  /** Whether this is the commit of one attempt of a job, which another attempt may precede. */
+  readonly endsAttempt?: boolean;
   /** Whether the cluster may have settled the reservation, although it has not acknowledged this settlement. */
   mayBeSettled: boolean;
 }
@@ -33,16 +36,16 @@ const settlementFailures = new FailureLog("a reservation is not settled yet", "r
 
 /** The commits and releases of one binding. */
 export class Settlements {
-  /** For each `Reservation.run` in progress, the function that commits its cost so far. */
+  /** For each `Reservation.run` in progress, the function that interrupts it. */
   readonly openScopes = new Set<() => Promise<void>>();
   readonly #batcher: Batcher;
   /** The releases that wait for the reservation of a cancelled call. */
-  readonly #expected = new Set<Promise<unknown>>();
-  readonly #outbox: Outbox<Settlement>;
+  readonly expected = new Set<Promise<unknown>>();
+  readonly outbox: Outbox<Settlement>;
 
-  constructor(route: BindingRoute) {
+  constructor(private readonly route: BindingRoute) {
     this.#batcher = new Batcher(route, "settlements");
-    this.#outbox = new Outbox(route.cluster.settings.timeoutMs, abandonSettlement);
+    this.outbox = new Outbox(route.cluster.settings.timeoutMs, abandonSettlement);
   }
 
   /**
@@ -51,19 +54,19 @@ export class Settlements {
    */
   send(settlement: Settlement, mayResend: boolean, ctx: WaitUntil | undefined): Promise<void> {
     const endMs = IS_WORKERS ? performance.now() + RESEND_MS : Infinity;
-    this.#outbox.add(settlement, ctx);
-    const sent = this.#post(settlement);
+    this.outbox.add(settlement, ctx);
+    const sent = this.#deliver(settlement);
     sent.catch((error) => {
       const needsResend = mayResend && isUndecided(error);
-      const canResend = this.#outbox.size <= PENDING_MAX && (!IS_WORKERS || ctx !== undefined);
+      const canResend = this.outbox.size <= PENDING_MAX && (!IS_WORKERS || ctx !== undefined);
       const isLostCommit = settlement.item.action === "commit" && !isUndecided(error) && !isCostRejected(error);
       if (needsResend && canResend) {
         settlementFailures.recordFailure(error);
-        this.#outbox.resend([settlement], () => this.#postAgain(settlement, endMs));
-      } else if (needsResend || settlement.endsScope || isLostCommit) {
-        this.#outbox.abandon(settlement, error);
+        this.outbox.resend([settlement], () => this.#postAgain(settlement, endMs));
+      } else if (needsResend || settlement.isUnawaited || isLostCommit) {
+        this.outbox.abandon(settlement, error);
       } else {
-        this.#outbox.delete(settlement);
+        this.outbox.delete(settlement);
       }
     });
     return sent;
@@ -75,15 +78,21 @@ export class Settlements {
     ctx?.waitUntil(ended);
     // A Worker must not await the promises of other requests.
     if (IS_WORKERS) return;
-    this.#expected.add(ended);
-    void ended.then(() => this.#expected.delete(ended));
+    this.expected.add(ended);
+    void ended.then(() => this.expected.delete(ended));
   }
 
-  /** Waits for the settlements so far, or abandons them once the cluster has acknowledged nothing for a timeout. */
-  async flush(): Promise<void> {
-    const startMs = performance.now();
-    await Promise.all(this.#expected);
-    await this.#outbox.flush(startMs);
+  /** Sends a settlement once, and removes it from the outbox if it has succeeded or is no longer needed. */
+  async #deliver(settlement: Settlement): Promise<void> {
+    try {
+      await this.#post(settlement);
+    } catch (error) {
+      const mayBeSuperseded = settlement.endsAttempt && hasCode(error, "reservation_settled");
+      if (!mayBeSuperseded || (await readSettledState(this.route, settlement.item.reservation)) !== "committed")
+        throw error;
+    }
+    this.outbox.acknowledgedMs = performance.now();
+    this.outbox.delete(settlement);
   }
 
   /** Sends a settlement once. If that fails, updates its `mayBeSettled`. */
@@ -105,8 +114,6 @@ export class Settlements {
           settlement.mayBeSettled ||= ENDED_CODES.includes(code) || mayHaveBeenApplied(reply.status, code);
           return;
         }
-        this.#outbox.acknowledgedMs = performance.now();
-        this.#outbox.delete(settlement);
         resolve();
       };
       this.#batcher.add({ json: JSON.stringify(settlement.item), onReply, onError });
@@ -116,10 +123,10 @@ export class Settlements {
   /** Returns false if the settlement needs another attempt. */
   async #postAgain(settlement: Settlement, endMs: number): Promise<boolean> {
     try {
-      if (this.#outbox.has(settlement)) await this.#post(settlement);
+      if (this.outbox.has(settlement)) await this.#deliver(settlement);
     } catch (error) {
       if (isUndecided(error) && performance.now() < endMs) return false;
-      this.#outbox.abandon(settlement, error);
+      this.outbox.abandon(settlement, error);
     }
     return true;
   }

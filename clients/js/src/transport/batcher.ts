@@ -16,8 +16,13 @@ export interface BatchItem {
   onError(error: unknown, request?: WireRequest): void;
 }
 
-/** Calls `send` for a batch, and returns the parsed response. */
-type Exchange<Item> = (send: () => Promise<WireResponse>, items: readonly Item[]) => Promise<Reply>;
+/** Calls `send` for a batch, and returns the parsed response. A request with the caller's key has no `deadlineMs`. */
+export type Exchange<Item> = (
+  send: () => Promise<WireResponse>,
+  items: readonly Item[],
+  request: WireRequest,
+  deadlineMs: number | undefined,
+) => Promise<Reply>;
 
 /** Each batcher has its own queue, so that a flood of one kind of call neither drops nor delays another kind. */
 export class Batcher<Item extends BatchItem = BatchItem> {
@@ -52,7 +57,7 @@ export class Batcher<Item extends BatchItem = BatchItem> {
       // The batch expired in the queue, perhaps because the process was busy. This does not indicate an outage.
       if (performance.now() >= (deadlineMs ?? Infinity)) throw timeoutError();
       const send = () => (deadlineMs === undefined ? cluster.send(built) : cluster.sendNow(built, deadlineMs));
-      const reply = await this.exchange(send, items);
+      const reply = await this.exchange(send, items, built, deadlineMs);
       items.forEach((item, index) => item.onReply(batchItem(reply, index), built));
     } catch (error) {
       for (const item of items) item.onError(error, request);

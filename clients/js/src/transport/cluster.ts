@@ -19,7 +19,7 @@ const UNBATCHED: QueueBounds = { itemsMax: 1, inFlightMax: 64, waitingMax: 10_00
  * How long the cluster keeps an idempotency key beyond the call's timeout. This covers the 5 s in which a node executes
  * a request or gives up, and clock skew.
  */
-const KEY_TTL_MARGIN_S = 60;
+export const KEY_TTL_MARGIN_S = 60;
 /** Maximum number of members that are read from a response. */
 const MEMBERS_MAX = 16;
 const NO_EFFECT = "had no effect because of a configuration error";
@@ -207,6 +207,13 @@ export class BindingRoute {
   get(route: string, parameters: URLSearchParams, needsResponse = false): Promise<WireResponse> {
     const path = `${route}${this.query}&${parameters}`;
     return this.cluster.send({ method: "GET", path, headers: this.buildHeaders(), needsResponse });
+  }
+
+  /** Like {@link get}, but parses the response. Undefined values of `query` are omitted. */
+  async read(path: string, query: object = {}): Promise<Reply> {
+    const parameters = new URLSearchParams(Object.entries(query).filter(([, value]) => value !== undefined));
+    const { status, text, response } = await this.get(path, parameters);
+    return parseReply({ status, text: (await response?.text()) ?? text });
   }
 
   /** Sends `body` as JSON in a single POST request. See {@link Cluster.send}. */

@@ -15,7 +15,7 @@ const BACKOFF_MS_MAX = 1_000;
 const HEDGE_MS = 200;
 const SLOW_HEDGE_MS = 2_000;
 /** Paths to which a healthy node responds immediately. Queries and exports may take longer. */
-const FAST_PATHS = /\/(check|charge|refund|reset|log|reserve|settle|commit|release|extend)(\/batch)?(\?|$)/;
+const FAST_PATHS = /\/(check|charge|refund|reset|log|reserve|settle|commit|release|extend|confirm)(\/batch)?(\?|$)/;
 /**
  * Paths that are retried even if all nodes refuse the connection, because losing them leaves the real cost uncounted.
  */

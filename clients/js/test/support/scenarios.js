@@ -55,6 +55,7 @@ async function perform({ call, on, args = {}, steps = [] }, run) {
 }
 
 async function useReservation(reservation, call, { cost }) {
+  if (call === "failToConfirm") return reservation.run(() => Promise.reject(FAILURE)).catch((error) => error);
   if (call !== "fail") return reservation[call](cost);
   const thrown = await reservation.run(() => Promise.reject(FAILURE)).catch((error) => error);
   if (thrown !== FAILURE) throw new Error(`the scope did not rethrow its error, but ended with ${thrown}`);

@@ -16,6 +16,7 @@ from .errors import (
     OutageError,
     ProtocolError,
     RequestError,
+    ReservationError,
     ServerError,
     TallykeepError,
 )
@@ -52,6 +53,7 @@ __all__ = [
     "Reason",
     "RequestError",
     "Reservation",
+    "ReservationError",
     "ServerError",
     "TallykeepError",
     "network_of",

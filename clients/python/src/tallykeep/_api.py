@@ -63,6 +63,7 @@ _FILTERS = {
     "user_id": "userId",
     "written_by": "writtenBy",
     "ignore_case": "ignoreCase",
+    "identifier_prefix": "identifierPrefix",
 }
 _FILTERS |= {"start_date": "startDate", "end_date": "endDate", "min_percent": "minPercent"}
 _INVALID_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of them by limit name"
@@ -128,6 +129,8 @@ class Settlement:
     """What was reserved. It is empty if only the id is known."""
     in_doubt: bool = False
     """Whether an earlier call may have applied the settlement."""
+    ends_attempt: bool = False
+    """Whether this is the commit of one attempt of a job, which another attempt may precede."""
 
 
 Reserved = tuple[Decision, str | None]
@@ -149,17 +152,24 @@ def check_atomically(cache: Cache, atomic: Atomic, key: str | None) -> Request[D
     """Builds an atomic ``POST /check/batch``."""
 
     def read(response: Response) -> Decision:
-        fields, limit = _parse_object(response), response.headers.get(b"x-ratelimit-limit", b"")
-        if response.status not in (200, 429) or "code" in fields:
-            raise parse_error(response)
-        fields |= {"status": response.status, "limit": int(limit) if limit.isdigit() else None}
-        if (decision := _parse_decision(fields)) is None:
-            raise _protocol_error(response, "lacks allowed, remaining or resetTime")
+        fields = _parse_object(response)
+        decision = _read_decision(response, fields)
         if (policies := fields.get("policies")) is not None:
             cache(atomic.checks, policies)
         return decision
 
     return Request("/check/batch", read, atomic.json, _encode_key(key))
+
+
+def _read_decision(response: Response, fields: Json) -> Decision:
+    """Parses a response that is not a batch, and whose body has these ``fields``."""
+    if response.status not in (200, 429) or "code" in fields:
+        raise parse_error(response)
+    limit = response.headers.get(b"x-ratelimit-limit", b"")
+    head = {"status": response.status, "limit": int(limit) if limit.isdigit() else None}
+    if (decision := _parse_decision(fields | head)) is None:
+        raise _protocol_error(response, "lacks allowed, remaining or resetTime")
+    return decision
 
 
 def reserve(checks: ValidCheck | list[ValidCheck], ttl_ms: int, on_expiry: OnExpiry) -> Atomic:
@@ -242,8 +252,30 @@ def renew(id: str) -> Request[int]:
 
 
 def _build_extension(id: str, body: bytes) -> Request[int]:
-    path, read = f"/reservations/{quote(id, safe='')}/extend", _read_object("expiresInMs", int)
-    return Request(path, lambda response: read(response)["expiresInMs"], body, settles=True)
+    return Request(f"{_locate_reservation(id)}/extend", _read_time_left, body, settles=True)
+
+
+def confirm(id: str) -> Request[int | Decision]:
+    """Like :func:`renew`, but decides an expired reservation again, and may return a denial."""
+
+    def read(response: Response) -> int | Decision:
+        if response.status == 429:
+            return _read_decision(response, _parse_object(response))
+        return _read_time_left(response)
+
+    return Request(f"{_locate_reservation(id)}/confirm", read, b"{}")
+
+
+def get_reservation(id: str) -> Request[Json]:
+    return Request(_locate_reservation(id), _read_object("state", str), method="GET", is_read=True)
+
+
+def _locate_reservation(id: str) -> str:
+    return f"/reservations/{quote(id, safe='')}"
+
+
+def _read_time_left(response: Response) -> int:
+    return int(_read_object("expiresInMs", int)(response)["expiresInMs"])
 
 
 def refund(

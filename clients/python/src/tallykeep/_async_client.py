@@ -89,7 +89,8 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Commits what running ``with`` blocks have recorded, sends pending commits and usage, and
-        closes the connections. The client cannot be used again.
+        closes the connections. The client cannot be used again. A block from :meth:`reservation`
+        only stops renewing, and still commits if it succeeds.
         """
         await self._session.close()
 
@@ -273,7 +274,12 @@ class AsyncClient:
         return decision, reservation
 
     def reservation(self, id: str) -> AsyncReservation:
-        """Returns a handle to an existing reservation, such as another process's. Does no I/O."""
+        """Returns a handle to an existing reservation, such as a queued job's. Does no I/O.
+
+        Run each attempt of the job in a ``with`` block of its own handle. The block first confirms
+        the hold, or raises a :class:`ReservationError`. It commits only if it ends normally, and
+        otherwise leaves the reservation open: release it after the final failure.
+        """
         return AsyncReservation(self._session, validate_name("id", id))
 
     async def reset(

@@ -41,7 +41,7 @@ def _blocking_reserve(
             made.append(await call(self._inner, *args, **kwargs))
 
         async def release() -> None:
-            if made and made[0][1] is not None:
+            if made and made[0][1] is not None and kwargs.get("idempotency_key") is None:
                 await made[0][1].release()
 
         loop = _loop.start()
@@ -78,6 +78,8 @@ class Reservation:
         self._inner.record(cost)
 
     def __enter__(self) -> Reservation:
+        if self._inner._is_from_id:
+            _loop.run(self._inner._begin_attempt())
         self._inner._open_block(_loop.start())
         return self
 
@@ -85,7 +87,7 @@ class Reservation:
         try:
             _loop.run(self._inner.__aexit__(raised), is_cancellable=False)
         except _loop.DeadlockError as error:
-            if self._inner._close_block():
+            if self._inner._close_block(failed=raised is not None):
                 self._inner._give_up(error, failed=raised is not None)
 
 

@@ -5,6 +5,7 @@ import math
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
@@ -34,6 +35,8 @@ class Usage(NamedTuple):
     check: ValidCheck
     names: list[str]
     time_ms: int
+    after: Future[None] | None
+    """If set, the check is billed only once this is done."""
 
 
 class Held(NamedTuple):
@@ -45,8 +48,9 @@ class Held(NamedTuple):
     needs_names: bool = False
     """Whether metered limits were reserved with different costs, and so have different units."""
     ttl_ms: int = 0
-    waived: frozenset[str | None] = frozenset()
-    """The limits that default to 0 in a failed commit: metered ones, and those named by a cost."""
+    work_limits: frozenset[str | None] = frozenset()
+    """The limits that count the work, not the request: metered ones, and those named by a cost."""
+    has_named_cost: bool = False
 
 
 def read_clock() -> tuple[int, int]:
@@ -95,8 +99,18 @@ class Fallback:
             for key, stages in listed.items():
                 _put_bounded(self._stages, key, stages)
 
+    def warn(self, reason: Exception) -> None:
+        """Logs that the cluster has returned no decision."""
+        self._log.add(f"{reason} (the fallback is {self._settings.fallback!r})")
+
     def decide(
-        self, checks: Sequence[ValidCheck], ttl_ms: int | None, reason: Exception, *, report: bool
+        self,
+        checks: Sequence[ValidCheck],
+        ttl_ms: int | None,
+        reason: Exception,
+        *,
+        report: bool,
+        report_after: Future[None] | None = None,
     ) -> tuple[Decision, Held | None]:
         """Decides checks atomically. ``results`` contains the decision for each. If ``ttl_ms`` is
         set and the checks are allowed, also returns the claims to pass to :meth:`settle`.
@@ -104,7 +118,7 @@ class Fallback:
         Raises:
             RequestError: a concurrency limit was checked without a reservation.
         """
-        self._log.add(f"{reason} (the fallback is {self._settings.fallback!r})")
+        self.warn(reason)
         with self._lock:
             now_ms, epoch_ms = read_clock()
             defined = [self._find_defined_limits(one) for one in checks]
@@ -130,7 +144,7 @@ class Fallback:
         if not decision.allowed:
             return _shorten_denial(decision, now_ms + epoch_ms), None
         usage: list[CountedClaim | Usage] = [
-            Usage(check, _list_metered(limits or ()), now_ms + epoch_ms)
+            Usage(check, _list_metered(limits or ()), now_ms + epoch_ms, report_after)
             for check, limits in zip(checks, defined, strict=True)
             if report and (limits is None or _list_metered(limits))
         ]
@@ -141,7 +155,7 @@ class Fallback:
 
     def settle(self, held: Held, cost: Cost | None, *, failed: bool = False) -> None:
         """Records the real cost of a local reservation, once. Omitted limits keep their reserved
-        cost, except for ``held.waived`` if the work has failed.
+        cost, except for ``held.work_limits`` if the work has failed.
 
         Raises:
             RequestError: the cluster would reject the cost.
@@ -152,17 +166,28 @@ class Fallback:
         if isinstance(cost, int) and cost > 0 and held.needs_names:
             message = "the cost must name its limits, which were reserved with different costs"
             raise RequestError(message, status=400, code="invalid_field")
+        is_work_cost = isinstance(cost, int) and cost > 0 and held.has_named_cost
         while held.entries:
             entry = held.entries.pop()
             if isinstance(entry, Usage):
-                check, billed = entry.check, _find_billed_cost(entry, cost, failed=failed)
-                self._reports.charge(check.type, check.identifier, billed, entry.time_ms)
+                self._report(entry, _find_billed_cost(entry, cost, failed=failed))
                 continue
             rule = entry.claim.rule
-            default = 0 if failed and rule.name in held.waived else entry.claim.cost
+            default = 0 if failed and rule.name in held.work_limits else entry.claim.cost
             used = default if cost is None else rule.cost_for_limit(cost, default)
+            if is_work_cost and rule.name not in held.work_limits:
+                used = entry.claim.cost
             with self._lock:
                 self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
+
+    def _report(self, usage: Usage, cost: Cost) -> None:
+        def charge(_: object = None) -> None:
+            self._reports.charge(usage.check.type, usage.check.identifier, cost, usage.time_ms)
+
+        if usage.after is None:
+            charge()
+        else:
+            usage.after.add_done_callback(charge)
 
     def renew(self, held: Held) -> int:
         """Keeps a local reservation's concurrency slots, and returns the milliseconds left."""
@@ -241,7 +266,8 @@ def _build_held(
 ) -> Held:
     """Returns a reservation of ``entries``, with the rules for the cost of its commit."""
     names, metered_costs = set(), set()
-    waived = {name for check in checks if isinstance(check.cost, dict) for name in check.cost}
+    work_limits = {name for check in checks if isinstance(check.cost, dict) for name in check.cost}
+    has_named_cost = bool(work_limits)
     for check, limits in zip(checks, defined, strict=True):
         for limit in limits or ():
             name = limit.get("name")
@@ -250,10 +276,12 @@ def _build_held(
                 names.add(name)
             elif cost is not None:
                 names.add(name)
-                waived.add(limit["name"])
+                work_limits.add(limit["name"])
                 metered_costs.add(cost)
     known_names = None if None in defined else names
-    return Held(entries, known_names, len(metered_costs) > 1, ttl_ms, frozenset(waived))
+    return Held(
+        entries, known_names, len(metered_costs) > 1, ttl_ms, frozenset(work_limits), has_named_cost
+    )
 
 
 # Rule 13 of docs/reference/counting.md.

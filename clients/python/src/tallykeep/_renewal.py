@@ -7,8 +7,6 @@ from contextlib import suppress
 
 from .errors import OutageError, TallykeepError
 
-# The delay of the first renewal if the reservation's ttl is unknown.
-FIRST_PAUSE_S = 0.5
 PAUSE_S_MIN = 0.1
 BACKOFF_S_MAX = 5.0
 # Work that hangs must not hold its reservation forever.
@@ -31,7 +29,6 @@ class Renewal:
         self._backoff_s = PAUSE_S_MIN
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._due_s = self._due_s or time.monotonic() + FIRST_PAUSE_S
         self._end_s = self._end_s or time.monotonic() + RENEW_S_MAX
         self.loop = loop
         self._schedule(loop)

@@ -2,19 +2,22 @@
 
 import asyncio
 import atexit
+import json
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
 from itertools import islice
 from typing import Any
 from weakref import WeakSet
 
 from . import _api, _loop
-from ._api import Request, Settlement
+from ._api import BatchRequest, Json, Request, Reserved, Settlement
 from ._checks import Cost
 from ._entry import to_json
+from ._nodes import KEY_TTL_MARGIN_S
 from ._throttled_log import ThrottledLog
-from .errors import OutageError, TallykeepError
+from .errors import OutageError, RequestError, TallykeepError
 
 logger = logging.getLogger("tallykeep.usage")
 
@@ -23,10 +26,14 @@ RESEND_S = 300.0
 RESEND_PAUSE_S = 1.0
 SUMS_MAX = 100_000
 SETTLEMENTS_MAX = 100_000
+ORPHAN_BATCHES_MAX = 100
+# How long a batch of reservations is resent after its deadline. The rest of its key's lifetime
+# covers a slow node and clock skew.
+ORPHAN_RESEND_S = KEY_TTL_MARGIN_S - 10
 # This many charges or settlements fit into a request, even with the longest names.
 BATCH_MAX = 250
 
-Execute = Callable[[Request[Any]], Awaitable[Any]]
+Execute = Callable[..., Awaitable[Any]]
 
 
 async def resend(
@@ -57,6 +64,25 @@ def log_unsettled(settlement: Settlement, reason: object) -> None:
     logger.error("%s", item)
 
 
+def log_orphan(item: Json, reason: object) -> None:
+    """Logs a reservation that the cluster may have made, and whose id never arrived."""
+    message = "could not release the reservation %s, which the cluster may have made: %s"
+    logger.error(message, to_json(item).decode(), reason)
+
+
+async def is_superseded(execute: Execute, settlement: Settlement, outcome: object) -> bool:
+    """Returns true if an attempt's commit was rejected because another has billed the job."""
+    if not settlement.ends_attempt:
+        return False
+    if not isinstance(outcome, RequestError) or outcome.code != "reservation_settled":
+        return False
+    try:
+        return bool((await execute(_api.get_reservation(settlement.id)))["state"] == "committed")
+    except (RuntimeError, TallykeepError):
+        outcome._in_doubt = True
+        return False
+
+
 def _is_in_doubt(outcome: object) -> bool:
     return isinstance(outcome, TallykeepError) and outcome._in_doubt
 
@@ -66,8 +92,9 @@ def _is_in_doubt(outcome: object) -> bool:
 class Reports:
     """The charges and settlements that one client has yet to deliver."""
 
-    def __init__(self, execute: Execute) -> None:
+    def __init__(self, execute: Execute, timeout_s: float) -> None:
         self._execute = execute
+        self._timeout_s = timeout_s
         self._reset_state()
         _loop.reset_after_fork(self)
         _instances.add(self)
@@ -76,6 +103,8 @@ class Reports:
         self.loop: asyncio.AbstractEventLoop | None = None
         self._sums: dict[object, dict[str, Any]] = {}
         self._settling: dict[str, Settlement] = {}
+        # The reservations of each batch that is in doubt, by the serialized request.
+        self._orphans: dict[bytes, list[Json]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_draining = self._is_settling = self._is_closing = False
         self._log = ThrottledLog(logger, "charges that were not reported")
@@ -94,7 +123,9 @@ class Reports:
         """
         settlement.in_doubt |= _is_in_doubt(error)
         queued = self._settling.get(settlement.id)
-        if queued is not None and queued.json == settlement.json:
+        if queued is not None and (
+            queued.json == settlement.json or (queued.ends_attempt and settlement.ends_attempt)
+        ):
             queued.in_doubt |= settlement.in_doubt
         elif queued is not None:
             log_unsettled(settlement, "a different settlement of the reservation is queued")
@@ -105,6 +136,24 @@ class Reports:
             self._settling[settlement.id] = settlement
             self.loop.call_soon_threadsafe(self._start_settling)
 
+    def release_orphans(
+        self, request: BatchRequest[Reserved], deadline_s: float
+    ) -> list[Future[None]]:
+        """Resends a batch of reservations that is in doubt, to learn their ids and release them.
+        Returns a future for each, which completes only if the cluster will not bill it.
+        """
+        items = json.loads(request.body)["reservations"]
+        futures = [Future[None]() for _ in items]
+        if len(self._orphans) >= ORPHAN_BATCHES_MAX:
+            for item in items:
+                log_orphan(item, "too many reservations are in doubt")
+        else:
+            self.loop = _loop.start()
+            self._orphans[request.tail] = items
+            work = self._release_orphans(request, deadline_s + ORPHAN_RESEND_S, futures)
+            self.loop.call_soon_threadsafe(self._spawn, work)
+        return futures
+
     def log_undelivered(self) -> None:
         """Logs the charges and settlements that are still queued when the program exits."""
         reason = "the program exited before the cluster responded"
@@ -114,11 +163,16 @@ class Reports:
             # An attempt may be in flight.
             settlement.in_doubt = True
             log_unsettled(settlement, reason)
+        for items in list(self._orphans.values()):
+            for item in items:
+                log_orphan(item, reason)
 
     async def close(self) -> None:
         """Makes a last attempt, and logs what remains. Must run on ``loop`` if that is set."""
         self._is_closing = True
-        await asyncio.gather(*self._tasks)
+        # The task of an orphan starts further tasks.
+        while self._tasks:
+            await asyncio.wait(self._tasks)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.add(task := asyncio.create_task(work))
@@ -175,6 +229,35 @@ class Reports:
             if isinstance(result, Exception):
                 self._give_up(to_json(charge), result)
 
+    async def _release_orphans(
+        self, request: BatchRequest[Reserved], end_s: float, futures: list[Future[None]]
+    ) -> None:
+        is_last = False
+
+        async def execute(request: Request[Any]) -> Any:
+            nonlocal is_last
+            is_last, now_s = self._is_closing, time.monotonic()
+            if now_s >= end_s:
+                raise OutageError("the cluster did not respond while the idempotency key lasted")
+            return await self._execute(request, min(now_s + self._timeout_s, end_s))
+
+        await asyncio.sleep(RESEND_PAUSE_S)
+        try:
+            results = await resend(execute, request, time.monotonic(), lambda _: not is_last)
+        except (RuntimeError, TallykeepError) as error:
+            for item in self._orphans.pop(request.tail):
+                log_orphan(item, error)
+            return
+        items = self._orphans.pop(request.tail)
+        for item, result, future in zip(items, results, futures, strict=True):
+            has_expired = isinstance(result, RequestError) and result.code == "reservation_expired"
+            if _is_in_doubt(result) or (has_expired and item["onExpiry"] == "charge"):
+                log_orphan(item, result)
+                continue
+            if isinstance(result, tuple) and result[1] is not None:
+                self.settle(_api.settle(result[1], "release"))
+            future.set_result(None)
+
     def _start_settling(self) -> None:
         if not self._is_settling:
             self._is_settling = True
@@ -192,12 +275,13 @@ class Reports:
                 results = [error] * len(batch)
             must_pause = False
             for settlement, result in zip(batch, results, strict=True):
+                is_billed = await is_superseded(self._execute, settlement, result)
                 del self._settling[settlement.id]
                 if isinstance(result, OutageError) and not self._is_closing:
                     settlement.in_doubt |= result._in_doubt
                     self._settling[settlement.id] = settlement
                     must_pause = True
-                elif isinstance(result, Exception):
+                elif isinstance(result, Exception) and not is_billed:
                     log_unsettled(settlement, result)
             if must_pause:
                 await asyncio.sleep(RESEND_PAUSE_S)

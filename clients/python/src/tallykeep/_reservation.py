@@ -11,14 +11,19 @@ from functools import partial
 from . import _api
 from ._api import Settlement
 from ._checks import Cost, ValidCheck
+from ._confirmation import confirm, renew_or_readmit
 from ._fallback import Held
 from ._renewal import Renewal
 from ._reports import log_unsettled
 from ._session import Session
-from .errors import OutageError, TallykeepError
+from .errors import OutageError, ReservationError, TallykeepError
 
 # The id of every reservation that the fallback allowed. They do not exist in the cluster.
 LOCAL = "local"
+_UNBILLABLE = (
+    "the reservation was allowed during an outage, so only its original object can bill it: "
+    "charge the cost instead"
+)
 
 
 class AsyncReservation:
@@ -28,7 +33,8 @@ class AsyncReservation:
     event loop is not blocked. It commits at the end of the block, unless the block has settled it.
     If the block raises or is cancelled, metered limits and those that the reserved ``cost`` names
     count 0, unless :meth:`record` has set their cost. That commit never raises: if it cannot be
-    billed, it is written to the logger ``tallykeep.usage``.
+    billed, it is written to the logger ``tallykeep.usage``. A block of a handle from
+    :meth:`AsyncClient.reservation` commits only on success.
 
     A commit or release that has started is sent even if its task is cancelled. After an
     OutageError, it is resent in the background until the client is closed. Repeating it is safe.
@@ -46,7 +52,11 @@ class AsyncReservation:
         self._is_billable = reserved != LOCAL
         self._session = session
         self._checks = checks
+        self._is_from_id = not checks
+        self._is_in_attempt = False
         self._recorded: Cost | None = None
+        # Whether the recorded cost is that of a failed attempt, which the next must not inherit.
+        self._is_record_stale = False
         self._is_settled = False
         self._renewal = Renewal(partial(session.renew, reserved))
 
@@ -54,6 +64,7 @@ class AsyncReservation:
         """Notes the total cost so far, in the format of :meth:`commit`. Limits that a mapping omits
         keep their recorded cost. Does no I/O.
         """
+        self._discard_stale_record()
         self._recorded = _merge_costs(self._recorded, _api.validate_cost(cost))
 
     async def commit(self, cost: float | Mapping[str, float] | None = None) -> None:
@@ -63,19 +74,21 @@ class AsyncReservation:
         Args:
             cost: 0 to 2^53-1, or a number for each limit name, such as ``{"tokens": 1800}``.
                 Omitted limits have their recorded cost, or else their reserved cost. A metered
-                limit is billed only if it was reserved, if only with 0.
+                limit is billed only if it was reserved, if only with 0. If the reserved cost named
+                limits, a number above 0 applies only to those and to metered limits.
 
         Raises:
             RequestError: the reservation was released, or committed with a different cost (409
                 ``reservation_settled``), ``cost`` names a limit that was not reserved (400
                 ``unknown_limit``), or the id is unknown (404 ``unknown_reservation``). An id
-                becomes unknown five minutes after its settlement, so it may be billed already.
+                becomes unknown five minutes after its settlement, so it may be billed already. In
+                a block from an id, another attempt's earlier commit is not an error.
             ValueError: the handle was made from the id ``local``, which cannot be billed.
             TallykeepError: see :meth:`AsyncClient.charge`.
         """
         real = _merge_costs(self._recorded, None if cost is None else _api.validate_cost(cost))
         try:
-            await self._commit(real, failed=False)
+            await self._commit(real, failed=False, ends_attempt=self._is_in_attempt)
         except TallykeepError as error:
             # After an outage, the commit is resent. After a 400, the reservation is still open.
             if not isinstance(error, OutageError) and error.status != 400:
@@ -99,49 +112,75 @@ class AsyncReservation:
         return self
 
     async def __aenter__(self) -> AsyncReservation:
+        if self._is_from_id:
+            await self._begin_attempt()
         self._open_block(asyncio.get_running_loop())
         return self
 
     async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
         await self._finish(failed=raised is not None)
 
+    async def _begin_attempt(self) -> None:
+        if not self._is_billable:
+            raise ReservationError(_UNBILLABLE, reason="unknown")
+        sent_s = time.monotonic()
+        left_ms = await confirm(self._session, self.id)
+        self._discard_stale_record()
+        self._is_in_attempt, self._is_settled = True, False
+        self._renewal.stop()
+        self._renewal = Renewal(partial(renew_or_readmit, self._session, self.id))
+        self._renewal.set_expiry(sent_s, left_ms)
+
+    def _discard_stale_record(self) -> None:
+        if self._is_record_stale:
+            self._recorded, self._is_record_stale = None, False
+
     def _open_block(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._session.open_blocks[self] = os.getpid()
+        self._session.open_blocks[self._interrupt] = os.getpid()
         self._keep_alive(loop)
 
-    def _close_block(self) -> bool:
-        """Returns true if the reservation has yet to be settled."""
-        self._session.open_blocks.pop(self, None)
+    async def _interrupt(self) -> None:
+        """Ends the block, because the client is closing. An attempt may still succeed later."""
+        if self._is_from_id:
+            self._renewal.stop()
+        else:
+            await self._finish(failed=True)
+
+    def _close_block(self, *, failed: bool) -> bool:
+        """Returns true if the reservation must be committed now."""
+        self._session.open_blocks.pop(self._interrupt, None)
         self._renewal.stop()
+        self._is_in_attempt = False
+        if failed and self._is_from_id:
+            self._is_record_stale = True
+            return False
         return not self._is_settled
 
     def _keep_alive(self, loop: asyncio.AbstractEventLoop) -> None:
         """Keeps the reservation from expiring. The caller must call :meth:`_finish` later."""
-        if self._session.settings.renew_reservations and self._is_billable and not self._is_settled:
+        if self._session.settings.renew_reservations and not self._is_settled:
             self._renewal.start(loop)
 
     async def _finish(self, *, failed: bool) -> None:
         """Commits the recorded cost. Raises no error, which would replace the work's outcome."""
-        if not self._close_block():
+        if not self._close_block(failed=failed):
             return
         try:
-            await self._commit(self._recorded, failed=failed)
+            await self._commit(self._recorded, failed=failed, ends_attempt=self._is_from_id)
         except OutageError:
             pass  # The commit is resent in the background.
-        except (RuntimeError, TallykeepError, ValueError) as error:
+        except (RuntimeError, TallykeepError) as error:
             self._give_up(error, failed=failed)
 
     def _give_up(self, error: Exception, *, failed: bool) -> None:
         commit = _api.settle(self.id, "commit", self._recorded, failed=failed, checks=self._checks)
         log_unsettled(commit, error)
 
-    async def _commit(self, cost: Cost | None, *, failed: bool) -> None:
+    async def _commit(self, cost: Cost | None, *, failed: bool, ends_attempt: bool) -> None:
         if not self._is_billable:
-            raise ValueError(
-                "the reservation was allowed during an outage, so only its original object can "
-                "bill it: charge the cost instead"
-            )
+            raise ValueError(_UNBILLABLE)
         commit = _api.settle(self.id, "commit", cost, failed=failed, checks=self._checks)
+        commit.ends_attempt = ends_attempt
         await self._settle(commit, cost, failed=failed)
 
     async def _settle(
@@ -156,12 +195,10 @@ class AsyncReservation:
             elif self._held is not None:
                 self._session.fallback.settle(self._held, cost, failed=failed)
         except TallykeepError as error:
-            if isinstance(error, OutageError):
-                self._session.reports.settle(settlement, error)
-            elif error.status == 400:
+            if error.status == 400 and not isinstance(error, OutageError):
                 # The cost was rejected, so the end of the block must still free the reservation.
                 self._is_settled = was_settled
-                if renewal_loop is not None and self in self._session.open_blocks:
+                if renewal_loop is not None and self._interrupt in self._session.open_blocks:
                     self._renewal.start(renewal_loop)
             raise
 

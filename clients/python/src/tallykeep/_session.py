@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
@@ -18,7 +19,7 @@ from ._checks import ValidCheck, unknown_limits
 from ._fallback import Fallback, Held, deny
 from ._http import Response
 from ._nodes import Nodes
-from ._reports import Reports
+from ._reports import Reports, is_superseded, log_orphan
 from ._settings import Settings, validate_wait
 from .errors import OutageError, RequestError, TallykeepError
 from .results import Decision
@@ -31,9 +32,15 @@ PROBE_PAUSE_S = 0.1
 # A waiting call adds a random delay of up to a tenth of its retry time, within these bounds.
 JITTER_MS_MIN = 5
 JITTER_MS_MAX = 1_000
-_INVALID_COST_CODES = ("cost_exceeds_limit", "unknown_limit")
+INVALID_COST_CODES = ("cost_exceeds_limit", "unknown_limit")
 
 Decided = TypeVar("Decided", bound=Decision | tuple[Decision, object])
+
+
+class _OrphanError(OutageError):
+    """A reservation got no decision. If the cluster has made it, it is released later."""
+
+    released: Future[None]
 
 
 class _LoopState:
@@ -45,7 +52,9 @@ class _LoopState:
         check, reserve = partial(_api.check_batch, cache), partial(_api.reserve_batch, cache)
         self.nodes = Nodes(session.settings, loop)
         self.checks = Batches(check, decide, timeout_s, loop)
-        self.reservations = Batches(reserve, decide, timeout_s, loop, session._release_unclaimed)
+        self.reservations = Batches(
+            reserve, session._reserve, timeout_s, loop, session._release_unclaimed
+        )
         self.settlements = Batches(
             _api.settle_batch, execute, timeout_s, loop, session._resend_failed
         )
@@ -67,10 +76,10 @@ class Session:
     def __init__(self, settings: Settings) -> None:
         self.timeout_s = settings.timeout_s
         self.settings = settings
-        self.reports = Reports(self.execute)
+        self.reports = Reports(self.execute, self.timeout_s)
         self.fallback = Fallback(settings, self.reports)
-        # The reservations whose `with` block is running, each with the id of its process.
-        self.open_blocks: dict[AbstractAsyncContextManager[Any], int] = {}
+        # The function that interrupts each running `with` block, with the id of its process.
+        self.open_blocks: dict[Callable[[], Awaitable[None]], int] = {}
         self._states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._is_closed = False
         # The error of the last request that got no decision, unless a decision has arrived since.
@@ -81,7 +90,7 @@ class Session:
     async def close(self) -> None:
         """Ends open blocks, and waits for settlements. Then fails all calls, now and later."""
         blocks = [one for one, pid in list(self.open_blocks.items()) if pid == os.getpid()]
-        await asyncio.gather(*[one.__aexit__(asyncio.CancelledError, None, None) for one in blocks])
+        await asyncio.gather(*[interrupt() for interrupt in blocks])
         loop = asyncio.get_running_loop()
         state = self._states.get(loop)
         if state is not None and state.pid == os.getpid():
@@ -172,11 +181,31 @@ class Session:
             if key is not None and error.code == "reservation_expired":
                 # The caller may have used that reservation, and must not get a second one.
                 raise
+            if error.code == "reservation_expired" and atomic.on_expiry == "charge":
+                log_orphan(json.loads(atomic.json), error)
             return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
 
     async def settle(self, settlement: Settlement) -> None:
-        """Enqueues a commit or release before its first ``await``, and waits for the result."""
-        await self._loop_state().settlements.call(settlement, len(settlement.json))
+        """Enqueues a commit or release before its first ``await``, and waits for the result. After
+        an OutageError, it is resent in the background.
+        """
+        try:
+            await self._loop_state().settlements.call(settlement, len(settlement.json))
+        except OutageError as error:
+            self.reports.settle(settlement, error)
+            raise
+        except RequestError as error:
+            if not await is_superseded(self.execute, settlement, error):
+                raise
+        except RuntimeError:
+            if not (self._is_closed and settlement.ends_attempt):
+                raise
+            # The job has succeeded after `close`, so no later attempt will bill it.
+            session = Session(self.settings)
+            try:
+                await session.settle(settlement)
+            finally:
+                await session.close()
 
     async def renew(self, reserved: str | Held) -> int:
         """Renews a reservation of the cluster or the fallback. Returns the milliseconds left."""
@@ -234,6 +263,22 @@ class Session:
         self._outage = None
         return request.read(response)
 
+    async def _reserve(
+        self, request: BatchRequest[Reserved], deadline_s: float | None
+    ) -> Sequence[Reserved | Exception]:
+        """Like :meth:`_decide`, but releases what a batch without a decision may have reserved."""
+        try:
+            return await self._decide(request, deadline_s)
+        except OutageError as error:
+            # Only a request with the caller's key has no deadline. The caller may repeat that key.
+            if deadline_s is None or not request.in_doubt:
+                raise
+            errors = []
+            for released in self.reports.release_orphans(request, deadline_s):
+                errors.append(_OrphanError(str(error)))
+                errors[-1].released = released
+            return errors
+
     def _to_decision(self, check: ValidCheck, outcome: Decision | Exception) -> Decision:
         if isinstance(outcome, Decision):
             return outcome
@@ -251,13 +296,17 @@ class Session:
         self, error: Exception, checks: Sequence[ValidCheck], ttl_ms: int | None, on_expiry: str
     ) -> tuple[Decision, Held | None]:
         """Decides checks whose request failed. Raises programming and configuration errors."""
+        if isinstance(error, _OrphanError):
+            # Unless the orphan is released, its expiry may bill the work.
+            after = error.released if on_expiry == "charge" else None
+            return self.fallback.decide(checks, ttl_ms, error, report=True, report_after=after)
         # The first response was lost, and its reservation ended before the retry.
         is_lost = isinstance(error, RequestError) and error.code == "reservation_expired"
         if isinstance(error, TallykeepError) and (is_lost or isinstance(error, OutageError)):
             # If the cluster has made a reservation that expires unbilled, only the report counts.
             report = on_expiry == "release" or not (is_lost or error._in_doubt)
             return self.fallback.decide(checks, ttl_ms, error, report=report)
-        if isinstance(error, RequestError) and error.code in _INVALID_COST_CODES:
+        if isinstance(error, RequestError) and error.code in INVALID_COST_CODES:
             if error.code == "unknown_limit":
                 unknown_limits.add(str(error))
             return deny("rate_limited", len(checks)), None

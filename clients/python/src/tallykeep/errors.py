@@ -1,12 +1,17 @@
 """The exceptions that calls raise.
 
 An :class:`OutageError` means that the cluster returned no result. Checks and reservations do not
-raise it, because the client's ``fallback`` decides them. All other exceptions indicate a
-programming or configuration error, and persist until it is fixed.
+raise it, because the client's ``fallback`` decides them. A :class:`ReservationError` keeps a queued
+job from running. All other exceptions indicate a programming or configuration error, and persist
+until it is fixed.
 
 An argument of the wrong type raises a ``TypeError``, and one that is out of range a ``ValueError``.
 Both name the argument, and are raised before anything is sent.
 """
+
+from typing import Literal
+
+from .results import Decision
 
 
 class TallykeepError(Exception):
@@ -62,3 +67,27 @@ class ProtocolError(TallykeepError):
     """The server at the endpoint is not tallykeep: another server responded, the endpoint's path is
     wrong, or the certificate is not trusted.
     """
+
+
+class ReservationError(TallykeepError):
+    """A ``with`` block from a reservation's id could not confirm the hold, so it did not run.
+
+    Attributes:
+        reason: ``"denied"`` if the limits no longer cover an expired reservation, or the cluster
+            cannot decide that now. Otherwise the reservation is already ``"committed"`` or
+            ``"released"``, or it is ``"unknown"``, as it is five minutes after either.
+        result: the denial, with its own reason and its retry time. None for the other reasons.
+    """
+
+    # The defaults let a queue unpickle the error.
+    def __init__(
+        self,
+        message: str,
+        *,
+        reason: Literal["denied", "committed", "released", "unknown"] = "unknown",
+        result: Decision | None = None,
+    ) -> None:
+        retryable = result is not None and result.retry_after_ms is not None
+        super().__init__(message, retryable=retryable)
+        self.reason = reason
+        self.result = result

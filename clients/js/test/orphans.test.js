@@ -1,0 +1,91 @@
+/** Tests the release of reservations that the cluster may have made without a response. */
+
+import assert from "node:assert/strict";
+import test from "node:test";
+
+import { Client } from "tallykeep-client";
+
+import { Outbox } from "../dist/transport/outbox.js";
+import { stopClock } from "./support/clock.js";
+import { captureErrors } from "./support/console.js";
+import { ALLOWED, json, problem, startFakeNode } from "./support/fake.js";
+import { waitFor } from "./support/wait.js";
+
+const CHECK = { identifier: "a", type: "model" };
+
+/** Creates a client whose first request gets a 503. The node accepts later items, unless their identifier is `expired`. */
+async function setUp(t, fallback, code = "unknown_outcome") {
+  const lines = captureErrors(t);
+  const decide = ({ identifier = "list", ttlMs }) =>
+    identifier === "expired" && ttlMs
+      ? { status: 409, code: "reservation_expired" }
+      : { status: 200, ...ALLOWED, reservation: identifier, state: "any" };
+  const { endpoint, requests } = await startFakeNode(t, ({ url }, response, body) => {
+    if (requests.length === 1) return problem(response, 503, code, { "Retry-After": "600" });
+    json(response, 200, url.includes("/batch") ? { results: Object.values(JSON.parse(body))[0].map(decide) } : ALLOWED);
+  });
+  return {
+    client: new Client({ endpoints: [endpoint], timeoutMs: 60_000, fallback }),
+    requests,
+    listItems: (kind) => requests.flatMap(({ body }) => JSON.parse(body)[kind] ?? []),
+    countLogged: () => lines().filter((line) => line.includes("could not release")).length,
+  };
+}
+
+test("denied and cancelled reservations are resent with their key, and released", async (t) => {
+  const { client, requests, listItems } = await setUp(t, "deny");
+  const abort = new AbortController();
+  const calls = Promise.allSettled([
+    client.reserve({ ...CHECK, signal: abort.signal }),
+    client.reserve({ ...CHECK, identifier: "b", waitMs: 100 }),
+    client.reserveAll({ checks: [CHECK] }),
+  ]);
+  abort.abort();
+  await calls;
+  await client.close();
+  assert.deepEqual(requests[1], requests[0]);
+  assert.deepEqual(
+    listItems("settlements"),
+    ["a", "b", "list"].map((reservation) => ({ reservation, action: "release" })),
+  );
+});
+
+test("a reservation is not resent if it was not applied, or has its caller's key", async (t) => {
+  for (const [code, idempotencyKey] of [["no_leader"], ["unknown_outcome", "own"]]) {
+    const { client, requests } = await setUp(t, "deny", code);
+    await client.reserve({ ...CHECK, idempotencyKey });
+    await client.close();
+    assert.equal(requests.length, 1);
+  }
+});
+
+test("work that the fallback allowed is reported, unless its orphan is charged on expiry", async (t) => {
+  const { client, listItems, countLogged } = await setUp(t, "allow");
+  const work = async (identifier, onExpiry, cost) =>
+    (await client.reserve({ ...CHECK, identifier, onExpiry })).reservation.commit(cost);
+  await Promise.all([
+    work("a", "release", 1),
+    work("b", "charge", 2),
+    work("expired", "release", 3),
+    work("expired", "charge", 4),
+  ]);
+  await client.close();
+  const costs = listItems("charges").map(({ cost }) => cost);
+  assert.deepEqual([costs.sort(), listItems("settlements").length, countLogged()], [[1, 2, 3], 2, 1]);
+});
+
+test("an orphan is logged instead of being resent after its key has ended", async (t) => {
+  const advance = stopClock(t);
+  const { client, requests, countLogged } = await setUp(t, "deny");
+  await client.reserve(CHECK);
+  advance(1000 * /ttl=(\d+)/.exec(requests[0].headers["idempotency-key"])[1]);
+  await waitFor("the orphan is logged", countLogged);
+  assert.equal(requests.length, 1);
+});
+
+test("an orphan that does not fit into the queue is logged", async (t) => {
+  t.mock.getter(Outbox.prototype, "size", () => 101);
+  const { client, countLogged } = await setUp(t, "deny");
+  await client.reserve(CHECK);
+  assert.equal(countLogged(), 1);
+});

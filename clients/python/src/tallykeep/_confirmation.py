@@ -1,0 +1,73 @@
+"""Confirms the hold of a queued job before an attempt, as specified in docs/guide/clients.md."""
+
+from dataclasses import replace
+
+from . import _api
+from ._fallback import RETRY_MS_MAX, deny
+from ._session import INVALID_COST_CODES, Session
+from .errors import OutageError, RequestError, ReservationError
+from .results import Decision
+
+
+async def confirm(session: Session, id: str) -> int:
+    """Returns the milliseconds that the hold has left, or 0 if the fallback lets the work begin."""
+    try:
+        return await renew_or_readmit(session, id)
+    except OutageError as error:
+        if session.settings.fallback == "deny":
+            raise _deny_for_now(id, error) from error
+        session.fallback.warn(error)
+        return 0
+    except RequestError as error:
+        if error.code == "reservation_settled":
+            raise await _explain_settled(session, id) from error
+        if error.code == "unknown_reservation":
+            raise _report_unknown(id) from error
+        raise
+
+
+async def renew_or_readmit(session: Session, id: str) -> int:
+    """Renews a reservation, or has an expired one decided again. Returns the milliseconds left."""
+    # SINCE_0_4: once every cluster has `/confirm`, that request suffices.
+    try:
+        return await session.execute(replace(_api.renew(id), settles=False))
+    except RequestError as error:
+        if error.code != "reservation_expired":
+            raise
+    try:
+        outcome = await session.execute(_api.confirm(id))
+    except RequestError as error:
+        if error.code in ("not_found", "not_yet_supported"):
+            raise _deny_for_now(id, "it has expired, and the cluster awaits an upgrade") from error
+        if error.code not in INVALID_COST_CODES:
+            raise
+        outcome = deny("rate_limited")
+    if isinstance(outcome, Decision):
+        raise _report_denial(id, outcome, outcome.reason)
+    return outcome
+
+
+async def _explain_settled(session: Session, id: str) -> ReservationError:
+    try:
+        state = (await session.execute(_api.get_reservation(id)))["state"]
+    except OutageError as error:
+        # No fallback applies, because the work could not be billed.
+        return _deny_for_now(id, error)
+    except RequestError as error:
+        if error.code != "unknown_reservation":
+            raise
+        return _report_unknown(id)
+    return ReservationError(f"the reservation {id} is already {state}", reason=state)
+
+
+def _report_unknown(id: str) -> ReservationError:
+    return ReservationError(f"the reservation {id} is unknown", reason="unknown")
+
+
+def _deny_for_now(id: str, cause: object) -> ReservationError:
+    return _report_denial(id, deny("outage", wait_ms=RETRY_MS_MAX), cause)
+
+
+def _report_denial(id: str, result: Decision, cause: object) -> ReservationError:
+    message = f"the reservation {id} is denied: {cause}"
+    return ReservationError(message, reason="denied", result=result)

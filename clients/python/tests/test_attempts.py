@@ -1,0 +1,119 @@
+"""Tests blocks from a reservation's id with fake nodes. The scenarios test them with a cluster."""
+
+import asyncio
+import pickle
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from conftest import Connect, Nodes
+from support.fake import ReceivedRequest, Reply, grant
+from tallykeep import AsyncClient, Client, RequestError, ReservationError
+from tallykeep_testing.wait import wait_for
+from test_reservations import cancel_until_done, list_reports, list_settled
+
+EXPIRED, SETTLED = (409, "reservation_expired"), (409, "reservation_settled")
+OUTAGE = 503, "no_leader"
+
+
+def route(**responses: Any) -> Any:
+    """Returns a handler that selects an error or a body by the last segment of the path."""
+
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        match responses.get(request.path.rsplit("/", 1)[1]):
+            case None:
+                grant(reply, request)
+            case (status, code):
+                reply.problem(status, code, {"Retry-After": "600"})
+            case body:
+                reply.json(200, body)
+
+    return respond
+
+
+@pytest.mark.parametrize(
+    ("fallback", "responses"),
+    [
+        ("deny", {"extend": OUTAGE}),
+        ("deny", {"extend": EXPIRED, "confirm": OUTAGE}),
+        ("allow", {"extend": EXPIRED, "confirm": (503, "not_yet_supported")}),
+        ("allow", {"extend": EXPIRED, "confirm": (404, "not_found")}),
+        ("allow", {"extend": SETTLED, "job": OUTAGE}),
+    ],
+)
+def test_attempt_that_cannot_be_decided_now_raises_a_retryable_denial(
+    connect: Connect, nodes: Nodes, fallback: str, responses: Any
+) -> None:
+    (node,) = nodes(route(**responses))
+    client = connect([node.endpoint], timeout_s=60, fallback=fallback, renew_reservations=False)
+    with pytest.raises(ReservationError) as raised, client.reservation("job"):
+        pytest.fail("the work ran")
+    error = pickle.loads(pickle.dumps(raised.value))
+    assert (error.reason, error.result.reason, error.retryable) == ("denied", "outage", True)
+
+
+@pytest.mark.parametrize("fallback", ["local", "allow"])
+def test_attempt_begins_in_an_outage_and_regains_its_expired_hold_afterwards(
+    connect: Connect, nodes: Nodes, fallback: str
+) -> None:
+    (node,) = nodes(route(extend=OUTAGE))
+    with connect([node.endpoint], timeout_s=60, fallback=fallback).reservation("job"):
+        node.handler = route(extend=EXPIRED, confirm={"expiresInMs": 600_000})
+        wait_for("the hold is confirmed", lambda: node.requests[-1].path.endswith("/confirm"))
+    assert list_settled(node) == [("job", "commit", None)]
+
+
+def test_wrong_token_is_not_hidden_by_the_fallback(connect: Connect, nodes: Nodes) -> None:
+    (node,) = nodes(route(extend=(401, "unauthorized")))
+    with pytest.raises(RequestError), connect([node.endpoint], timeout_s=60).reservation("job"):
+        pytest.fail("the work ran")
+
+
+@pytest.mark.parametrize("succeeds", [True, False])
+def test_attempt_that_outlasts_close_commits_only_if_it_succeeds(
+    nodes: Nodes, succeeds: bool
+) -> None:
+    (node,) = nodes(grant)
+    client = Client([node.endpoint], timeout_s=60)
+    with suppress(SystemExit), client.reservation("job") as reservation:
+        reservation.record({"tokens": 2})
+        client.close()
+        reservation.record({"images": 1})
+        if not succeeds:
+            raise SystemExit
+    assert list_settled(node) == (
+        [("job", "commit", {"tokens": 2, "images": 1})] if succeeds else []
+    )
+
+
+def test_cancelled_attempt_leaves_its_reservation_open(nodes: Nodes) -> None:
+    (node,), has_begun = nodes(grant), asyncio.Event()
+
+    async def work(client: AsyncClient) -> None:
+        async with client.reservation("job"):
+            has_begun.set()
+            await asyncio.Future()
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            task = asyncio.create_task(work(client))
+            await has_begun.wait()
+            await cancel_until_done(task)
+
+    asyncio.run(main())
+    assert list_settled(node) == []
+
+
+@pytest.mark.parametrize("is_resent", [True, False])
+@pytest.mark.parametrize(("state", "reports"), [("committed", 0), ("released", 1)])
+def test_late_commit_is_logged_unless_another_attempt_has_billed_the_job(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture, state: str, reports: int, is_resent: bool
+) -> None:
+    handlers = iter([grant, route(batch=OUTAGE)] if is_resent else [])
+    settled = route(batch=SETTLED, job={"state": state})
+    (node,) = nodes(lambda reply, request: next(handlers, settled)(reply, request))
+    client = Client([node.endpoint], timeout_s=60, renew_reservations=False)
+    with client, client.reservation("job"):
+        pass
+    assert len(list_reports(caplog)) == reports
