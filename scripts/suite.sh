@@ -36,7 +36,7 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
+[[ $suite =~ ^(js|python|flood|queues|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [[ ! $suite =~ ^(helm|volume|soak)$ ]] || need_program release
@@ -70,6 +70,12 @@ case $suite in
     npm_install clients/js
     install_python_client
     pytest_in flood "$@"
+    ;;
+  queues)
+    need valkey-server valkey-server=9.1.0
+    npm_install clients/js
+    npm_install tests/e2e/queues
+    PYTHONPATH=$PWD/clients/python/src pytest_in queues "$@"
     ;;
   upgrade)
     source tests/e2e/upgrade/previous.sh
