@@ -306,7 +306,7 @@ fn build_route_table() -> Vec<Entry> {
                 |it| operations::describe_policy_change(it).response_body::<api::DeleteResponse>().error_statuses(&[409])),
         put("/admin/policies/{type}/plans/{plan}", ADMIN, policies::put_plan)
             .openapi_doc("putPlan", "Create or change a plan of a policy",
-                |it| operations::describe_plan_change(it).strict_request_body::<api::NewPlan>().response_body::<api::SuccessResponse>()),
+                |it| operations::describe_plan_change(it).strict_request_body::<api::NewPlan>().response_body::<api::StoreResponse>()),
         delete("/admin/policies/{type}/plans/{plan}", ADMIN, policies::delete_plan)
             .openapi_doc("deletePlan", "Delete a plan that no identifier has",
                 |it| operations::describe_plan_change(it).response_body::<api::DeleteResponse>()),

@@ -36,11 +36,15 @@ pub struct DomainPolicy {
 
 /// The differences between the new and the previous policies of the domains.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"changes": [{"type": "web/remote_address", "before": "50/1m", "after": "100/1m",
     "fromZero": [], "moved": false, "identifiers": 0}]}))]
 pub struct PolicyChanges {
     /// The changes: first for the policies in the request, in the same order, then for the removed policies.
     pub changes: Vec<PolicyChange>,
+    /// Only in a dry run: all reasons why the change needs a confirmation, as text. Empty if it needs none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmation_reasons: Option<Vec<String>>,
 }
 
 /// A policy that is added, changed or removed, or under which identifiers have terms.

@@ -662,7 +662,7 @@ pub struct NewPolicy {
     pub limits: Limits,
 }
 
-/// A policy was stored.
+/// A policy or a plan was stored or, in a dry run, would be stored.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"success": true, "fromZero": ["minute=10/1m"]}))]
@@ -673,6 +673,9 @@ pub struct StoreResponse {
     /// none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub from_zero: Vec<String>,
+    /// Only in a dry run: all reasons why the change needs a confirmation, as text. Empty if it needs none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmation_reasons: Option<Vec<String>>,
 }
 
 /// The stored limits of a `type`. They apply to checks without limits of their own.

@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use tallykeep_api_types::{DeleteResponse, NewPlan, Plan, Policy, SuccessResponse};
+use tallykeep_api_types::{DeleteResponse, NewPlan, Plan, Policy, StoreResponse};
 use tallykeep_client::Request;
 use tallykeep_primitives::terms::{LimitChange, LimitChanges};
 
-use super::policy::CommonArgs;
+use super::policy::{ChangeFlags, CommonArgs};
 use crate::Error;
 use crate::target::parse_segment;
 use crate::terminal::{format_table, print_value, to_json};
@@ -35,9 +35,8 @@ enum Command {
         /// its window, as in `1h=20`.
         #[arg(value_name = "CHANGE", value_parser = LimitChange::parse)]
         changes: Vec<(String, LimitChange)>,
-        /// Confirm that a plan that identifiers have no longer changes one of their limits, or loses a cap or a value beside it.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        flags: ChangeFlags,
     },
     /// List the plans of a policy, and how many identifiers have each.
     List {
@@ -66,10 +65,17 @@ struct PlanArgs {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let context = args.common.connect()?;
     let type_ = match args.command {
-        Command::Put { plan: PlanArgs { r#type, name }, changes, yes } => {
+        Command::Put { plan: PlanArgs { r#type, name }, changes, flags } => {
             let body = to_json(&NewPlan { limits: collect_changes(changes)? });
             let put = Request::put(["admin", "policies", &r#type, "plans", &name], body);
-            context.call::<SuccessResponse>(put.parameter("confirm", yes)).await?;
+            if flags.dry_run {
+                // SINCE_0_4: a node of 0.3 rejects this unknown parameter, so it never applies a dry run.
+                let tried: StoreResponse = context.call(put.parameter("dryRun", true)).await?;
+                print_value(&tried, context.as_json, "");
+                context.finish_dry_run(tried.confirmation_reasons, flags.yes)?;
+                return Ok(ExitCode::SUCCESS);
+            }
+            context.call::<StoreResponse>(put.parameter("confirm", flags.yes)).await?;
             r#type
         }
         Command::List { r#type } => r#type,

@@ -15,7 +15,7 @@ use tallykeep_primitives::limit::{Limit, Limits};
 use super::envoy::{EnvoyImport, format_change};
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::target::parse_segment;
-use crate::terminal::{format_table, print_value, to_json};
+use crate::terminal::{format_table, print_value, sanitize, to_json};
 use crate::{Endpoints, Error, exit};
 use crate::{errln, outln, read_file};
 
@@ -87,15 +87,11 @@ enum Command {
         /// The YAML files. They may contain several documents, including ConfigMaps.
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
-        /// Only show the difference.
-        #[arg(long)]
-        dry_run: bool,
         /// Import even if the files use features that policies cannot express.
         #[arg(long = "allow-unsupported")]
         force: bool,
-        /// Confirm the removal of policies that have customers' terms or open billing periods, and changes that strand credits.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        flags: ChangeFlags,
     },
     /// Delete the policy of a type, with its plans and terms.
     Delete {
@@ -109,13 +105,13 @@ enum Command {
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
-struct ChangeFlags {
-    /// Only show which limits would start counting from zero.
+pub(super) struct ChangeFlags {
+    /// Only show the effects of the change. The exit code is 4 if it needs `--yes`, and that is missing.
     #[arg(long)]
-    dry_run: bool,
-    /// Confirm a change that discards the existing count or the cap of a limit, or strands its credits.
+    pub(super) dry_run: bool,
+    /// Confirm a change by which customers lose a count, a cap, terms, credits or some of their allowance.
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 /// Runs the command and prints the affected policies.
@@ -144,8 +140,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 print_policy(&get(r#type).await?, context.as_json);
             }
         }
-        Command::Import { files, dry_run, force, yes } => {
-            return context.import(files, *dry_run, *force, *yes).await;
+        Command::Import { files, force, flags } => {
+            return context.import(files, *force, *flags).await;
         }
         Command::Delete { r#type, yes } => {
             let delete = Request::delete(path(r#type)).parameter("confirm", yes);
@@ -185,12 +181,13 @@ impl Context {
         let from_zero = tried.from_zero.join(" ");
         match (flags.dry_run, self.as_json, from_zero.is_empty()) {
             (true, true, _) => outln!("{}", to_json(&tried)),
-            (true, false, true) => outln!("no count of this policy would start from zero"),
             (true, false, false) => outln!("would count from zero: {from_zero}"),
-            (false, _, true) => {}
+            (_, _, true) => {}
             (false, _, false) => errln!("counts from zero: {from_zero}"),
         }
-        if !flags.dry_run {
+        if flags.dry_run {
+            self.finish_dry_run(tried.confirmation_reasons, flags.yes)?;
+        } else {
             self.call::<StoreResponse>(with("confirm", flags.yes)).await?;
         }
         Ok(!flags.dry_run)
@@ -200,9 +197,8 @@ impl Context {
     async fn import(
         &self,
         files: &[PathBuf],
-        dry_run: bool,
         force: bool,
-        yes: bool,
+        ChangeFlags { dry_run, yes }: ChangeFlags,
     ) -> Result<ExitCode, Error> {
         let mut imported = EnvoyImport::default();
         for file in files {
@@ -223,13 +219,43 @@ impl Context {
             errln!("differs from the file: {line}");
         }
         if !may_change {
+            self.print_reasons(&response.confirmation_reasons.unwrap_or_default());
             errln!(
                 "nothing was changed; --allow-unsupported imports the policies as they are shown"
             );
         } else if dry_run {
-            errln!("dry run: nothing was changed");
+            self.finish_dry_run(response.confirmation_reasons, yes)?;
         }
         Ok(exit::from_success(may_change))
+    }
+
+    /// Prints why a change needs a confirmation, and fails if it has none, as the change itself would.
+    pub(super) fn finish_dry_run(
+        &self,
+        reasons: Option<Vec<String>>,
+        is_confirmed: bool,
+    ) -> Result<(), Error> {
+        // SINCE_0_4: later nodes always send the list.
+        if reasons.is_none() {
+            errln!(
+                "warning: the node runs 0.3, which does not report whether a change needs --yes"
+            );
+        }
+        let reasons = reasons.unwrap_or_default();
+        self.print_reasons(&reasons);
+        errln!("dry run: nothing was changed");
+        if !reasons.is_empty() && !is_confirmed {
+            return Err(Error::Rejected("the change would be rejected without --yes".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn print_reasons(&self, reasons: &[String]) {
+        if !self.as_json {
+            for reason in reasons {
+                outln!("needs confirmation: {}", sanitize(reason));
+            }
+        }
     }
 
     /// Sends `request` for the binding, and parses the response.

@@ -198,7 +198,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
             "this billing period would end the open period of a metered limit, and start a new allowance. Nothing was \
              changed. If this is intended, confirm it: --yes, or \"confirm\":true",
         ),
-        Rejection::PolicyInUse(used) => policy_in_use_error(used),
+        Rejection::PolicyInUse(used) => confirmation_error(&[describe_policy_in_use(used)]),
         Rejection::AmbiguousCost => Error::invalid_field(
             "cost: expected a cost for each limit name, because the metered limits were reserved with different costs",
         ),
@@ -261,17 +261,27 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
     }
 }
 
-fn policy_in_use_error(PolicyUse { identifiers, open_periods, balances }: PolicyUse) -> Error {
-    let mut message = format!(
-        "this would delete a policy that is in use, with its plans and terms (customers with terms: {identifiers}, open \
-         billing periods: {open_periods}). "
+/// Explains why the deletion of a policy needs a confirmation.
+pub(crate) fn describe_policy_in_use(used: PolicyUse) -> String {
+    let PolicyUse { identifiers, open_periods, balances } = used;
+    let mut reason = format!(
+        "This would delete a policy that is in use, with its plans and terms (customers with terms: {identifiers}, open \
+         billing periods: {open_periods})."
     );
     if balances > 0 {
-        message += &format!(
-            "Its credits would be stranded (customers with credits: {balances}, counted once for each limit). "
+        reason += &format!(
+            " Its credits would be stranded (customers with credits: {balances}, counted once for each limit)."
         );
     }
-    message += "Nothing was changed. If this is intended, confirm it: --yes, or ?confirm=true";
+    reason
+}
+
+/// Returns the error for a change that needs a confirmation for these `reasons`, which are sentences.
+pub(crate) fn confirmation_error(reasons: &[String]) -> Error {
+    let message = format!(
+        "{} Nothing was changed. If this is intended, confirm it: --yes, or confirm=true",
+        reasons.join(" ")
+    );
     Error::new(Code::ConfirmationRequired, message)
 }
 

@@ -1,6 +1,7 @@
 //! Tests rate limiting and billing on real clusters.
 
 mod billing;
+mod confirmations;
 mod credits;
 mod decisions;
 mod idempotency;

@@ -313,7 +313,7 @@ async fn limiter_counts_survive_temporary_overrides_and_rejected_policy_changes(
         let (code, printed) = command(line).await;
         assert!(code == 4 && printed.contains("would end"), "{line}: {printed}");
         let (code, printed) = command(&format!("{line} --dry-run")).await;
-        assert!(code == 0 && printed.contains("would count from zero"), "{line}: {printed}");
+        assert!(code == 4 && printed.contains("would count from zero"), "{line}: {printed}");
         assert_eq!(remaining(api, "slowed", 0).await, 99, "{line}");
     }
     run_ok("policy put api 1000/300days 2000/1m --yes").await;

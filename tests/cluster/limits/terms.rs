@@ -289,7 +289,6 @@ async fn reimporting_a_policy_keeps_the_plans_assigned_to_customers() {
     cluster.command_ok("check acme --type api").await;
     std::fs::write(&file, "domain: web\ndescriptors: []").unwrap();
     let import = format!("policy import {}", file.display());
-    cluster.command_ok(&format!("{import} --dry-run")).await;
     for (command, type_, terms, periods) in
         [(&*import, "web/user", 1, 0), ("policy delete api", "api", 0, 1)]
     {

@@ -114,7 +114,8 @@ def test_wrong_grant_is_repaired_by_revoking_it(machine):
 
 def test_wrong_plan_is_repaired_from_the_admin_audit_log(machine):
     machine.run("tallykeep plans put models team tokens=20000")
-    machine.run("tallykeep terms plan models dart team; tallykeep plans put models team tokens=20")
+    machine.run("tallykeep terms plan models dart team")
+    machine.run("tallykeep plans put models team tokens=20 --yes")
     charge(machine, "dart", 500)
     assert read_bill(machine, "dart") == (20, 0, 480)
 

@@ -1,22 +1,22 @@
 //! `POST /admin/policies`: atomically replaces all policies of some Envoy domains.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use axum::extract::State;
 use serde_json::json;
 
 use tallykeep_api_types::{Domains, PolicyChange, PolicyChanges};
 use tallykeep_machine::format::POLICIES_MAX;
-use tallykeep_machine::limits::billing::TypeTotals;
 use tallykeep_machine::limits::policy::{self, StoredPolicy};
 use tallykeep_machine::{
     DomainPolicy, NamespaceId, Operation, Outcome, Rejection, SetDomains, View,
 };
 use tallykeep_primitives::descriptor::DescriptorType;
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_primitives::limit::Limit;
 
-use super::restarts;
+use super::confirmation::{self, Change};
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::ConfirmParameters;
@@ -26,8 +26,8 @@ use crate::context::api::ApiState;
 use crate::context::trees::match_order;
 use crate::middleware::auth::{add_audit_detail, set_audit_details};
 
-/// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes. The
-/// removal of policies with terms or open billing periods needs a confirmation, as does a change that strands credits.
+/// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes. Some
+/// changes need a [`confirmation`].
 pub(crate) async fn import_policies(
     State(api): ApiState,
     ConfirmParameters { binding, confirm }: ConfirmParameters,
@@ -45,21 +45,20 @@ pub(crate) async fn import_policies(
     if (all - stored.len() + set.policies.len()) as u64 > POLICIES_MAX {
         return Err(error::from_rejection(Rejection::PoliciesFull).into());
     }
-    if !dry_run && !confirm {
-        check_credits(api.cluster.state(), &stored, &set.policies)?;
-    }
+    let reasons =
+        list_reasons(api.cluster.state(), &stored, &set.policies).map_err(Error::read_failed)?;
     let changes = diff_policies(stored, &set.policies);
     let operation = Operation::SetDomains(set);
-    if dry_run {
-        api.proposer.require_version(operation.min_version()).await?;
-    } else {
+    api.proposer.require_version(operation.min_version()).await?;
+    let confirmation_reasons = confirmation::check(reasons, dry_run, confirm)?;
+    if !dry_run {
         match api.proposer.execute(None, operation).await?.outcome {
             Outcome::DomainsSet { removed } => add_audit_detail("removed", json!(removed)),
             other => return Err(error::from_outcome(&other).into()),
         }
     }
     add_audit_detail("changes", json!(changes));
-    Ok(json_response(&PolicyChanges { changes }))
+    Ok(json_response(&PolicyChanges { changes, confirmation_reasons }))
 }
 
 fn build_command(namespace: NamespaceId, domains: Domains, confirm: bool) -> Result<SetDomains> {
@@ -89,27 +88,21 @@ fn build_command(namespace: NamespaceId, domains: Domains, confirm: bool) -> Res
     Ok(set)
 }
 
-/// Requires a confirmation if replacing the `stored` policies with the `new` ones would strand credits.
-fn check_credits(view: &dyn View, stored: &[StoredPolicy], new: &[DomainPolicy]) -> Result<()> {
+/// Lists the reasons why replacing the `stored` policies with the `new` ones needs a confirmation.
+fn list_reasons(
+    view: &dyn View,
+    stored: &[StoredPolicy],
+    new: &[DomainPolicy],
+) -> io::Result<Vec<String>> {
     let new: BTreeMap<_, _> = new.iter().map(|new| (&new.type_, &new.limits[..])).collect();
-    let mut message = String::new();
-    for StoredPolicy { namespace, type_, record } in stored {
-        let totals = TypeTotals::load(view, *namespace, type_).map_err(Error::read_failed)?;
-        let after = new.get(type_).copied().unwrap_or_default();
-        let stranded = restarts::describe_stranded_credits(&record.limits, after, &totals.balances);
-        if !stranded.is_empty() {
-            message += &format!("{type_}: {stranded}");
+    let mut reasons = Vec::new();
+    for old in stored {
+        let change = new.get(&old.type_).copied().map_or(Change::Deletion, Change::ImportedLimits);
+        for reason in confirmation::list_reasons(view, old, change)? {
+            reasons.push(format!("{}: {reason}", old.type_));
         }
     }
-    if message.is_empty() {
-        return Ok(());
-    }
-    // The same confirmation allows the removal of policies that are in use.
-    if stored.iter().any(|old| !new.contains_key(&old.type_)) {
-        message += "Policies would be deleted with their plans and terms: a dry run lists them. ";
-    }
-    message += "Nothing was changed. If this is intended, confirm it: --yes, or ?confirm=true";
-    Err(Error::new(Code::ConfirmationRequired, message))
+    Ok(reasons)
 }
 
 fn has_wildcard(type_: &str) -> bool {

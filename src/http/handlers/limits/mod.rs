@@ -1,7 +1,7 @@
 //! Rate limits: checks and reservations.
 
-mod caps;
 pub(crate) mod check;
+mod confirmation;
 pub(crate) mod denials;
 pub(crate) mod domains;
 pub(crate) mod envoy;

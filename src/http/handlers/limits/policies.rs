@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, Uri};
 use serde_json::json;
 
 use tallykeep_api_types::{
-    DeleteResponse, IdentifierTerms, NewPlan, NewPolicy, Plan, Policies, Policy, SuccessResponse,
+    DeleteResponse, IdentifierTerms, NewPlan, NewPolicy, Plan, Policies, Policy, StoreResponse,
     TermsPage,
 };
 use tallykeep_machine::limits::billing::TypeTotals;
@@ -19,7 +19,7 @@ use tallykeep_machine::limits::policy::{self, PolicyRecord, StoredPolicy};
 use tallykeep_machine::limits::terms;
 use tallykeep_machine::{Operation, Outcome, SetPlan, SetPolicy, View};
 use tallykeep_primitives::descriptor;
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::terms::LimitChanges;
 
@@ -33,7 +33,8 @@ use crate::base::response::json_response;
 use crate::bindings::{Binding, Class};
 use crate::bounds::TERMS_LIMIT_MAX;
 use crate::context::api::{Api, ApiState};
-use crate::handlers::limits::{caps, restarts};
+use crate::handlers::limits::confirmation::{self, Change};
+use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::{add_audit_detail, set_audit_details};
 
@@ -54,6 +55,10 @@ impl<'a> PolicyTarget<'a> {
         policy::find(view, self.binding.namespace.id(), &self.type_)
     }
 
+    fn to_stored(&self, record: PolicyRecord) -> StoredPolicy {
+        StoredPolicy { namespace: self.binding.namespace.id(), type_: self.type_.clone(), record }
+    }
+
     /// Builds the operation that stores the policy or, without `limits`, removes it.
     fn build_operation(
         &self,
@@ -64,6 +69,13 @@ impl<'a> PolicyTarget<'a> {
         let namespace = self.binding.namespace.id();
         let type_ = self.type_.clone();
         Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision, confirm })
+    }
+
+    /// Builds the operation that stores a plan or, without `limits`, removes it.
+    fn build_plan_operation(&self, name: &str, limits: Option<LimitChanges>) -> Operation {
+        let namespace = self.binding.namespace.id();
+        let type_ = self.type_.clone();
+        Operation::SetPlan(SetPlan { namespace, type_, name: name.to_owned(), limits })
     }
 
     /// Calls `read` with the newest state and the policy. Fails with a 404 if there is no policy.
@@ -103,18 +115,14 @@ pub(crate) async fn list(State(api): ApiState, query: BindingParameters) -> Http
 /// `GET /admin/policies/{type}`: returns the policy of a type, with its plans.
 pub(crate) async fn show(State(api): ApiState, uri: Uri, query: BindingParameters) -> HttpResult {
     let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
-    let read = |view: &dyn View, record| {
-        let namespace = target.binding.namespace.id();
-        let type_ = target.type_.clone();
-        to_api_policy(&api, view, StoredPolicy { namespace, type_, record })
-    };
+    let read = |view: &dyn View, record| to_api_policy(&api, view, target.to_stored(record));
     let policy = target.read(&api, read).await?;
     Ok(with_revision(policy.revision, json_response(&policy)))
 }
 
 /// `PUT /admin/policies/{type}`: stores a policy, such as `{"limits":[{"requests":100,"windowMs":60000}]}`. Once the
 /// response is sent, every node applies the policy to checks that specify no limits. Nothing is stored in a dry run, or if
-/// the change needs a confirmation: see [`restarts`].
+/// the change needs a confirmation: see [`confirmation`].
 pub(crate) async fn put(
     State(api): ApiState,
     uri: Uri,
@@ -128,34 +136,25 @@ pub(crate) async fn put(
     let revision = expected_revision(&headers)?;
     descriptor::check_type(&target.type_)
         .map_err(|why| Error::invalid_field(format!("type: {why}")))?;
-    let is_confirmed = query.confirm || query.dry_run;
     let read = |view: &dyn View| {
-        let totals = TypeTotals::load(view, target.binding.namespace.id(), &target.type_)?;
-        Ok((target.find(view)?, totals))
+        let Some(old) = target.find(view)? else {
+            let totals = TypeTotals::load(view, target.binding.namespace.id(), &target.type_)?;
+            let from_zero =
+                restarts::list_for_first_policy(&target.type_, &policy.limits, totals.open_periods);
+            return Ok((from_zero, Vec::new()));
+        };
+        let from_zero = restarts::list_for_change(&old.limits, &policy.limits);
+        let change = Change::Limits(&policy.limits);
+        Ok((from_zero, confirmation::list_reasons(view, &target.to_stored(old), change)?))
     };
-    let (old, TypeTotals { open_periods, balances }) = api.cluster.read(read).await?;
-    let stored = match old {
-        None => restarts::first_policy_response(&target.type_, &policy.limits, open_periods),
-        Some(old) => {
-            let stored = restarts::check_limits_change(
-                &old.limits,
-                &policy.limits,
-                &balances,
-                is_confirmed,
-            )?;
-            if !is_confirmed {
-                caps::check_policy(&old.limits, &policy.limits)?;
-            }
-            stored
-        }
-    };
+    let (from_zero, reasons) = api.cluster.read(read).await?;
     let operation = target.build_operation(revision, Some(policy.limits), false);
-    if query.dry_run {
-        api.proposer.require_version(operation.min_version()).await?;
-    } else {
+    api.proposer.require_version(operation.min_version()).await?;
+    let confirmation_reasons = confirmation::check(reasons, query.dry_run, query.confirm)?;
+    if !query.dry_run {
         set_policy(&api, target, operation).await?;
     }
-    Ok(json_response(&stored))
+    Ok(json_response(&StoreResponse { success: true, from_zero, confirmation_reasons }))
 }
 
 /// `DELETE /admin/policies/{type}`: deletes the policy of a type, with its plans and terms. That needs a
@@ -198,13 +197,33 @@ async fn set_policy(
 pub(crate) async fn put_plan(
     State(api): ApiState,
     uri: Uri,
-    query: ConfirmParameters,
+    query: StoreParameters,
     body: Payload,
 ) -> HttpResult {
     let plan: NewPlan = body.parse_strict()?;
     set_audit_details(json!(&plan));
-    set_plan(&api, &uri, query, Some(plan.limits)).await?;
-    Ok(json_response(&SuccessResponse { success: true }))
+    let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
+    let name = parse_segment(&uri, 2, "plan")?;
+    let read = |view: &dyn View, record| {
+        let policy = target.to_stored(record);
+        let reasons = confirmation::list_reasons(view, &policy, Change::Plan(&name, &plan.limits))?;
+        Ok((policy.record.limits, reasons))
+    };
+    let (limits, reasons) = target.read(&api, read).await?;
+    for (key, change) in &plan.limits {
+        let invalid = |why| Error::invalid_field(format!("limits: {why}"));
+        change.validate(key, &limits).map_err(invalid)?;
+        if change.expires_time.is_some() {
+            return Err(invalid(format!("{key}: expiresTime: only allowed in an override")).into());
+        }
+    }
+    let operation = target.build_plan_operation(&name, Some(plan.limits));
+    api.proposer.require_version(operation.min_version()).await?;
+    let confirmation_reasons = confirmation::check(reasons, query.dry_run, query.confirm)?;
+    if !query.dry_run {
+        set_plan(&api, target, &name, operation).await?;
+    }
+    Ok(json_response(&StoreResponse { success: true, from_zero: Vec::new(), confirmation_reasons }))
 }
 
 /// `DELETE /admin/policies/{type}/plans/{plan}`: deletes a plan that no terms name.
@@ -213,49 +232,24 @@ pub(crate) async fn delete_plan(
     uri: Uri,
     query: BindingParameters,
 ) -> HttpResult {
-    let query = ConfirmParameters { binding: query.binding, confirm: false };
-    let existed = set_plan(&api, &uri, query, None).await?;
+    let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
+    let name = parse_segment(&uri, 2, "plan")?;
+    // A missing policy is a 404, as in the other routes.
+    target.read(&api, |_, _| Ok(())).await?;
+    let operation = target.build_plan_operation(&name, None);
+    let existed = set_plan(&api, target, &name, operation).await?;
     Ok(json_response(&DeleteResponse { success: true, existed }))
 }
 
-/// Stores or removes the plan in the path, like [`set_policy`].
+/// Stores or removes a plan, like [`set_policy`].
 async fn set_plan(
     api: &Api,
-    uri: &Uri,
-    query: ConfirmParameters,
-    limits: Option<LimitChanges>,
+    PolicyTarget { binding, type_ }: PolicyTarget<'_>,
+    name: &str,
+    operation: Operation,
 ) -> Result<bool> {
-    let target = PolicyTarget::parse(api, uri, query.binding.as_deref())?;
-    let name = parse_segment(uri, 2, "plan")?;
-    let read = |view: &dyn View, policy: PolicyRecord| {
-        Ok((plan::find(view, policy.number, &name)?, policy))
-    };
-    let (old, policy) = target.read(api, read).await?;
-    if !query.confirm
-        && let Some(old) = old
-        && old.identifiers > 0
-        && let Some(new) = &limits
-    {
-        if let Some((key, change)) = old.limits.iter().find(|(key, _)| !new.contains_key(*key)) {
-            let message = format!(
-                "the identifiers that have this plan would lose {key}={change}. Nothing was changed. Repeat it to keep it, \
-                 or confirm: --yes, or ?confirm=true"
-            );
-            return Err(Error::new(Code::ConfirmationRequired, message));
-        }
-        caps::check_changes(&old.limits, new)?;
-    }
-    for (key, change) in limits.iter().flatten() {
-        let invalid = |why| Error::invalid_field(format!("limits: {why}"));
-        change.validate(key, &policy.limits).map_err(invalid)?;
-        if change.expires_time.is_some() {
-            return Err(invalid(format!("{key}: expiresTime: only allowed in an override")));
-        }
-    }
-    let PolicyTarget { binding, type_ } = target;
     let changed = json!({"kind": "plan", "binding": binding.name, "type": type_, "plan": name});
-    let set = SetPlan { namespace: binding.namespace.id(), type_, name, limits };
-    let before = match api.proposer.execute(None, Operation::SetPlan(set)).await?.outcome {
+    let before = match api.proposer.execute(None, operation).await?.outcome {
         Outcome::PlanSet { before } => before.map(|limits| NewPlan { limits }),
         other => return Err(error::from_outcome(&other)),
     };

@@ -13,7 +13,7 @@ use tallykeep_primitives::limit::{Limit, validate_anchor_time};
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::terms::{LimitChange, Term, TermsChange};
 
-use super::{caps, envoy};
+use super::{confirmation, envoy};
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::IdentifierParameters;
 use crate::base::response::json_response;
@@ -53,8 +53,9 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
         return Err(Error::new(Code::ScopeMissing, message).into());
     }
     validate(&change, &before, api.cluster.now_ms()).map_err(Error::invalid_field)?;
-    if !change.confirm {
-        caps::check_changes(&before.entry.terms.overrides, &change.overrides)?;
+    let losses = confirmation::list_cap_losses(&before.entry.terms.overrides, &change.overrides);
+    if !losses.is_empty() && !change.confirm {
+        return Err(error::confirmation_error(&losses).into());
     }
     let warning = match envoy::find_identifier_mismatch(&api, namespace, r#type, identifier).await?
     {

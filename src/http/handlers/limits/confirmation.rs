@@ -1,0 +1,213 @@
+//! Decides which changes of policies, plans and overrides need a confirmation, and why. A dry run and a rejection report
+//! the same reasons. Only stored totals are read, so the work does not depend on the number of customers.
+
+use std::io;
+
+use tallykeep_machine::limits::billing::TypeTotals;
+use tallykeep_machine::limits::plan::{self, PlanRecord};
+use tallykeep_machine::limits::policy::StoredPolicy;
+use tallykeep_machine::{PolicyUse, View};
+use tallykeep_primitives::error::Result;
+use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::terms::{LimitChange, LimitChanges, OverageCap};
+
+use crate::base::error::{confirmation_error, describe_policy_in_use};
+
+const NEW_PLAN_ADVICE: &str = "To leave current customers unaffected, create a new plan instead.";
+
+/// A change of a stored policy.
+#[derive(Clone, Copy)]
+pub(super) enum Change<'a> {
+    /// Replaces its limits.
+    Limits(&'a [Limit]),
+    /// Replaces its limits in an import, in which unmetered counts restart without a confirmation, as they do in Envoy.
+    ImportedLimits(&'a [Limit]),
+    /// Deletes it. The state machine rejects this too, but cannot report the other reasons of an import.
+    Deletion,
+    /// Stores the plan with this name.
+    Plan(&'a str, &'a LimitChanges),
+}
+
+/// Returns the `reasons` in a dry run, which succeeds whether or not it is confirmed. Otherwise rejects a change that has
+/// reasons, unless it is confirmed.
+pub(super) fn check(
+    reasons: Vec<String>,
+    is_dry_run: bool,
+    is_confirmed: bool,
+) -> Result<Option<Vec<String>>> {
+    if is_dry_run {
+        Ok(Some(reasons))
+    } else if is_confirmed || reasons.is_empty() {
+        Ok(None)
+    } else {
+        Err(confirmation_error(&reasons))
+    }
+}
+
+/// Lists all reasons why a change of `policy` needs a confirmation, as sentences.
+pub(super) fn list_reasons(
+    view: &dyn View,
+    policy: &StoredPolicy,
+    change: Change,
+) -> io::Result<Vec<String>> {
+    let StoredPolicy { namespace, type_, record } = policy;
+    let totals = TypeTotals::load(view, *namespace, type_)?;
+    let used = PolicyUse {
+        identifiers: record.identifiers,
+        open_periods: totals.open_periods,
+        balances: totals.balances.values().sum(),
+    };
+    let is_in_use = used != PolicyUse::default();
+
+    let mut reasons = Vec::new();
+    match change {
+        Change::Limits(limits) | Change::ImportedLimits(limits) => {
+            for old in record.limits.iter().filter(|old| !limits.contains(old)) {
+                let keeps_count = limits.iter().any(|new| new.shares_counter(old));
+                if !keeps_count && matches!(change, Change::Limits(_)) {
+                    reasons.push(format!(
+                        "The count of {old} would end, because the limit is removed, or its period, algorithm or metering \
+                         changes. Plans and overrides stop applying to a limit whose name is gone."
+                    ));
+                }
+                let new = limits.iter().find(|new| new.name == old.name);
+                if old.overage.is_some() && new.is_some_and(|new| new.overage.is_none()) {
+                    reasons.push(format!("The limit {old} would lose its cap."));
+                }
+                if old.metered && is_in_use {
+                    let plans = plan::list(view, record.number)?;
+                    reasons.extend(list_allowance_losses(old, new, &plans, &totals));
+                }
+            }
+        }
+        Change::Deletion => reasons.extend(is_in_use.then(|| describe_policy_in_use(used))),
+        Change::Plan(name, changes) => {
+            if let Some(old) = plan::find(view, record.number, name)?
+                && old.identifiers > 0
+            {
+                reasons = list_plan_losses(name, &old, changes, &record.limits);
+            }
+        }
+    }
+    Ok(reasons)
+}
+
+/// Lists what customers lose if a policy replaces the metered limit `old` with `new`, which has the same name.
+fn list_allowance_losses(
+    old: &Limit,
+    new: Option<&Limit>,
+    plans: &[(String, PlanRecord)],
+    totals: &TypeTotals,
+) -> Vec<String> {
+    let Some(new) = new.filter(|new| new.metered) else {
+        let mut losses = vec![format!(
+            "The allowance {old} is in use and would be removed, which ends its billing. {NEW_PLAN_ADVICE}"
+        )];
+        let name = old.key();
+        if let Some(customers) = totals.balances.get(&*name) {
+            losses.push(format!(
+                "The credits for {name} would be stranded until a metered limit has that name again (customers with \
+                 credits: {customers})."
+            ));
+        }
+        return losses;
+    };
+    if !new.shares_counter(old) {
+        return vec![format!(
+            "The allowance {old} is in use, and would become {new} with a different period."
+        )];
+    }
+    if let Some(loss) = describe_lowering(old, new, "in the policy") {
+        return vec![loss];
+    }
+    // A cap that has no effect on a hard policy still applies to its soft plans.
+    let used_plans = plans.iter().filter(|(_, plan)| plan.identifiers > 0);
+    let losses = used_plans.filter_map(|(name, plan)| {
+        let before = apply_plan(old, &plan.limits);
+        let after = apply_plan(new, &plan.limits);
+        describe_lowering(&before, &after, &describe_plan(name, plan))
+    });
+    losses.collect()
+}
+
+/// Lists what the customers of the plan `old` lose if `new` replaces it. `limits` are those of the policy.
+fn list_plan_losses(
+    name: &str,
+    old: &PlanRecord,
+    new: &LimitChanges,
+    limits: &[Limit],
+) -> Vec<String> {
+    let mut losses = list_cap_losses(&old.limits, new);
+    for (key, change) in old.limits.iter().filter(|(key, _)| !new.contains_key(*key)) {
+        losses.push(format!(
+            "The identifiers that have this plan would lose {key}={change}. Repeat it to keep it."
+        ));
+    }
+    for limit in limits.iter().filter(|limit| limit.metered) {
+        let before = apply_plan(limit, &old.limits);
+        let after = apply_plan(limit, new);
+        losses.extend(describe_lowering(&before, &after, &describe_plan(name, old)));
+    }
+    losses
+}
+
+/// Lists the caps that a plan or an override would lose without stating so, and the values that setting a cap would discard.
+/// Each is replaced as a whole, but its cap and its allowance often have different authors, such as a customer and support.
+pub(super) fn list_cap_losses(before: &LimitChanges, after: &LimitChanges) -> Vec<String> {
+    let mut losses = Vec::new();
+    for (key, new) in after {
+        let Some(old) = before.get(key) else { continue };
+        let had_cap = matches!(old.overage, Some(OverageCap(Some(_))));
+        let mut lost = Vec::new();
+        if new.overage.is_some() {
+            if old.requests.is_some() && new.requests.is_none() {
+                lost.push("its allowance");
+            }
+            if old.soft.is_some() && new.soft.is_none() {
+                lost.push("its choice of soft or hard");
+            }
+            if had_cap && old.expires_time.is_none() && new.expires_time.is_some() {
+                lost.push("its cap when the new override expires");
+            }
+        } else if had_cap {
+            lost.push("its cap");
+        }
+        if !lost.is_empty() {
+            let lost = lost.join(" and ");
+            losses.push(format!(
+                "{key}={old} would be replaced, and lose {lost}. Repeat the values to keep."
+            ));
+        }
+    }
+    losses
+}
+
+/// Describes the change of a metered limit, if `new` includes or admits less than `old`.
+fn describe_lowering(old: &Limit, new: &Limit, place: &str) -> Option<String> {
+    let effect = if new.requests < old.requests {
+        "spend their credits or incur overage sooner"
+    } else if compute_usage_max(new) < compute_usage_max(old) {
+        "be denied sooner"
+    } else {
+        return None;
+    };
+    Some(format!(
+        "The allowance {old} would be lowered to {new} {place}. This applies to the current period, so customers could \
+         {effect}. {NEW_PLAN_ADVICE}"
+    ))
+}
+
+/// Returns the most that a metered limit admits in a period without credits.
+fn compute_usage_max(limit: &Limit) -> u64 {
+    if limit.is_enforced() { limit.requests.saturating_add(limit.unused_cap(0)) } else { u64::MAX }
+}
+
+fn describe_plan(name: &str, plan: &PlanRecord) -> String {
+    format!("in the plan {name:?} (customers: {})", plan.identifiers)
+}
+
+fn apply_plan(limit: &Limit, plan: &LimitChanges) -> Limit {
+    let mut changed = limit.clone();
+    LimitChange::apply_all(plan.get(&*limit.key()).into_iter(), &mut changed);
+    changed
+}
