@@ -64,9 +64,10 @@ class Deployment:
         }
         return release.run(line, access, codes)
 
-    def fetch(self, node, path):
+    def fetch(self, node, path, method="GET"):
         headers = {"Authorization": f"Bearer {self._token}"}
-        request = urllib.request.Request(self.cluster.endpoints[node - 1] + path, headers=headers)
+        url = self.cluster.endpoints[node - 1] + path
+        request = urllib.request.Request(url, headers=headers, method=method)
         with urllib.request.urlopen(request, timeout=TIMEOUT_S, context=self._tls) as response:
             return response.read().decode()
 

@@ -5,6 +5,7 @@ import gzip
 import json
 import time
 from datetime import UTC, datetime, timedelta
+from urllib.error import HTTPError
 
 import pytest
 
@@ -62,6 +63,7 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     load = Load(sellers)
     open_shop(site, sellers)
     jobs = [seller.call("reserve", "acme", 100) for seller in sellers]
+    expired_job = reserve_and_expire(site)
     site.run(OLD, f"backup {site.folder}/old.tar")
     check_before_switch(site, "installed")
 
@@ -76,6 +78,7 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     with load:
         install(site, load, NEW, [3])
     check_before_switch(site, "upgraded")
+    check_confirmation_is_rejected(site, expired_job)
     site.run(NEW, f"backup {site.folder}/new.tar")
 
     with load:
@@ -87,6 +90,7 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     check_old_release_refuses_data(site)
     check_sales(site, load)
     check_earlier_jobs(site, sellers, jobs)
+    check_confirmation(site, expired_job)
     check_caps(site, sellers)
     site.assert_equal_state()
     check_restore(site, NEW, "old.tar")
@@ -130,6 +134,24 @@ def split(period):
     return period["paidByAllowance"], period["paidByCredits"], period["overage"]
 
 
+def reserve_and_expire(site):
+    """Returns the id of an expired reservation for all of a new customer's tokens."""
+    sign_up(site, "patient", "pro", credits=20)
+    line = "reserve patient --type models --cost tokens=120 --expires-in 5s --json"
+    job = json.loads(site.run(OLD, line).stdout)["reservation"]
+    wait_for("the job has expired", lambda: read_state(site, job) == "expired", interval_s=POLL_S)
+    return job
+
+
+def read_state(site, job):
+    return json.loads(site.fetch(1, f"/reservations/{job}"))["state"]
+
+
+def list_reservations(site, customer):
+    page = json.loads(site.fetch(1, f"/reservations?type=models&identifier={customer}"))
+    return sorted(one["reservation"] for one in page["reservations"])
+
+
 def install(site, load, release, nodes):
     """Restarts `nodes` with `release`, one at a time, ending with the leader."""
     leader = site.cluster.leader()
@@ -151,6 +173,7 @@ def cause_faults(site, load, node):
 def check_before_switch(site, stage):
     assert site.read_versions() == {site.old_version}
     check_caps_are_rejected(site)
+    check_dry_run_is_not_applied(site)
     for line in INSPECTIONS:
         assert site.run(OLD, line).stdout == site.run(NEW, line).stdout, line
     releases = {node["id"]: node["release"] for node in site.read_status(NEW)["nodes"]}
@@ -167,6 +190,20 @@ def check_caps_are_rejected(site):
             assert ("overage" if site.releases[node] is OLD else "not_yet_supported") in error
     for path in ("/admin/policies", "/admin/policies/models/terms"):
         assert "overage" not in site.fetch(1, path)
+
+
+def check_dry_run_is_not_applied(site):
+    for node in (1, 3):
+        code = 4 if site.releases[node] is OLD else 0
+        site.run(NEW, "plans put models draft tokens=1 --dry-run", codes=(code,), node=node)
+    assert "draft" not in site.fetch(1, "/admin/policies")
+
+
+def check_confirmation_is_rejected(site, job):
+    with pytest.raises(HTTPError) as rejection:
+        site.fetch(1, f"/reservations/{job}/confirm", "POST")
+    assert json.load(rejection.value)["code"] == "not_yet_supported"
+    assert read_state(site, job) == "expired"
 
 
 def archive_entry(site, id):
@@ -215,6 +252,7 @@ def check_sales(site, load):
 
 
 def check_earlier_jobs(site, sellers, jobs):
+    assert list_reservations(site, "acme") == sorted(jobs)
     for seller, job in zip(sellers, jobs, strict=True):
         seller.call("commit", job, 70)
     # Six jobs cost 420 tokens, of which the allowance pays 100. The first period left 700 credits.
@@ -224,6 +262,13 @@ def check_earlier_jobs(site, sellers, jobs):
         assert [grant["balance"] for grant in account["grants"]] == [380]
         statements = [split(one) for one in account["periods"] if one["status"] == "closed"]
         assert sorted(statements) == [(100, 300, 0), (100, 320, 0)]
+
+
+def check_confirmation(site, job):
+    assert json.loads(site.fetch(1, f"/reservations/{job}/confirm", "POST"))["state"] == "open"
+    assert list_reservations(site, "patient") == [job]
+    site.run(OLD, f"reservation commit {job} --cost tokens=110")
+    assert close_period(site, "patient") == (100, 10, 0)
 
 
 def check_caps(site, sellers):
