@@ -7,10 +7,7 @@ from fastapi import APIRouter, HTTPException
 
 from .completions import Completion, reserve_tokens
 from .customers import Customer
-from .services import database, read_clock_ms
-
-# Nothing renews a reservation in a queue. A job that takes longer loses its hold, but is billed.
-TTL_MS = 60 * 60_000
+from .services import JOB_TTL_MS, database, read_clock_ms
 
 router = APIRouter()
 
@@ -18,7 +15,7 @@ router = APIRouter()
 @router.post("/jobs", status_code=202)
 async def queue_job(request: Completion, customer: Customer) -> dict[str, str]:
     """Queues a completion, and returns its `id`."""
-    reservation = await reserve_tokens(request, customer, TTL_MS)
+    reservation = await reserve_tokens(request, customer, JOB_TTL_MS)
     job = f"job-{secrets.token_hex(8)}"
     database.execute(
         "INSERT INTO jobs (id, customer, time_ms, reservation, prompt, max_tokens)"

@@ -11,6 +11,8 @@ from tallykeep import AsyncClient
 
 # The type of the policy that setup.sh stores.
 TYPE = "models"
+# Nothing renews a hold in the queue. A job that waits longer is decided again when it starts.
+JOB_TTL_MS = 60 * 60_000
 
 # The client connects to TALLYKEEP_URL. Its timeout outlasts an election. During a longer outage it
 # denies all calls, because it cannot know a customer's credits.

@@ -9,10 +9,10 @@ import asyncio
 import logging
 from sqlite3 import Row
 
-from tallykeep import RequestError
+from tallykeep import RequestError, ReservationError
 
 from . import model
-from .services import cluster, database
+from .services import JOB_TTL_MS, cluster, database, read_clock_ms
 
 ATTEMPTS_MAX = 3
 PAUSE_S = 1.0
@@ -39,20 +39,42 @@ async def run_jobs() -> None:
 
 
 async def attempt_job(job: Row) -> None:
-    """Runs the model, and stores the answer with its cost."""
-    # The attempt is counted first, so that a job that crashes the worker also has a last attempt.
-    database.execute("UPDATE jobs SET attempts = attempts + 1 WHERE id = ?", [job["id"]])
+    """Runs the job if its hold is confirmed. An error keeps the hold for the next attempt."""
+    try:
+        async with cluster.reservation(job["reservation"]) as reservation:
+            tokens = await generate_and_store_answer(job)
+            reservation.record({"tokens": tokens})
+    except ReservationError as error:
+        logger.warning("cannot run %s: %s", job["id"], error)
+        await settle_job(job)
+
+
+async def generate_and_store_answer(job: Row) -> int:
+    """Runs the model, stores the answer with its cost, and returns that cost."""
+    # A job that was decided again is billed in the current period, where a refund must find it.
+    now_ms = read_clock_ms()
+    time_ms = now_ms if now_ms >= job["time_ms"] + JOB_TTL_MS else job["time_ms"]
+    # The attempt is counted first, so that a job that crashes the worker is not retried forever.
+    database.execute(
+        "UPDATE jobs SET attempts = attempts + 1, time_ms = ? WHERE id = ?", [time_ms, job["id"]]
+    )
     answer = [token async for token in model.generate(job["prompt"], job["max_tokens"])]
     tokens = model.count_tokens(job["prompt"]) + len(answer) if answer else 0
     database.execute(
         "UPDATE jobs SET answer = ?, tokens = ? WHERE id = ?", ["".join(answer), tokens, job["id"]]
     )
+    return tokens
 
 
 async def settle_job(job: Row) -> None:
-    """Commits the stored cost, which is 0 if all attempts failed. Repeating it bills nothing."""
+    """Ends a job, which has succeeded if its answer is stored. Repeating this bills nothing."""
+    reservation = cluster.reservation(job["reservation"])
     try:
-        await cluster.reservation(job["reservation"]).commit({"tokens": job["tokens"]})
+        if job["answer"] is None:
+            await reservation.release()
+        else:
+            # A crash may have lost the scope's commit. Unlike a new scope, this cannot be denied.
+            await reservation.commit({"tokens": job["tokens"]})
     except RequestError as error:
         if error.code not in ("unknown_reservation", "reservation_settled"):
             raise

@@ -512,6 +512,35 @@ def test_queued_job_is_billed_once_despite_failed_attempts_and_crashes_of_the_wo
     assert acme.balance() == (1000, 0)
 
 
+def test_expired_job_runs_only_if_it_is_allowed_again_but_a_stored_answer_is_always_billed(
+    api: httpx2.Client, billing: Client, directory: Path
+) -> None:
+    acme, other = Customer(api), Customer(api)
+    stored, denied = acme.queue("stored", 99), acme.queue("denied", 99)
+    allowed = other.queue("allowed", 99)
+    with run_worker(directory, "--crash-before-commit") as worker:
+        assert worker.wait(60) == CRASHED
+    assert acme.balance() == (1000 - 2 * 100, 0)
+
+    # Simulate a backlog that began before the customers' current periods.
+    with closing(sqlite3.connect(directory / "model-api.db", timeout=60)) as database, database:
+        for job in (stored, denied, allowed):
+            update = "UPDATE jobs SET time_ms = time_ms - ? WHERE id = ? RETURNING reservation"
+            (id,) = database.execute(update, [DAY_MS, job]).fetchone()
+            billing.reservation(id).extend(1)
+    wait_for("the holds have ended", lambda: acme.balance() == other.balance() == (1000, 0))
+    acme.spend(950)
+
+    with run_worker(directory):
+        assert acme.wait_for_job(stored)["tokens"] == other.wait_for_job(allowed)["tokens"] == 11
+        assert acme.wait_for_job(denied) == {"state": "failed"}
+    attempts = Counter((directory / "attempts").read_text().splitlines())
+    assert (attempts["stored"], attempts["denied"], attempts["allowed"]) == (1, 0, 1)
+    assert (acme.balance(), other.balance()) == ((50 - 11, 0), (1000 - 11, 0))
+    other.deliver("refund", job=allowed)
+    assert other.balance() == (1000, 0)
+
+
 def test_payments_do_not_lift_a_block(api: httpx2.Client, billing: Client) -> None:
     acme, now_ms = Customer(api), int(time.time()) * 1000
     billing.change_terms(acme.id, "models", block={})

@@ -2,7 +2,8 @@
 
 The Nth word of a prompt controls the job's Nth attempt: "fail" raises an error, and "crash" ends
 the process. Each attempt appends its prompt to the file ``ATTEMPTS_FILE``. With the argument
-``--crash-after-commit``, the process ends as soon as the cluster has applied a commit.
+``--crash-before-commit``, the process ends as soon as it has stored an answer. With
+``--crash-after-commit``, it ends as soon as a scope has committed.
 """
 
 import asyncio
@@ -10,13 +11,11 @@ import os
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from sqlite3 import Row
 
 from model_api import model, worker
 
-from tallykeep import AsyncReservation
-
-generate, commit = model.generate, AsyncReservation.commit
+generate, generate_and_store_answer = model.generate, worker.generate_and_store_answer
 
 
 def generate_or_fail(prompt: str, tokens_max: int) -> AsyncIterator[str]:
@@ -31,13 +30,19 @@ def generate_or_fail(prompt: str, tokens_max: int) -> AsyncIterator[str]:
     return generate(prompt, tokens_max)
 
 
-async def commit_and_crash(self: AsyncReservation, cost: Any = None) -> None:
-    await commit(self, cost)
+async def store_and_crash(job: Row) -> int:
+    await generate_and_store_answer(job)
     os._exit(9)
 
 
+async def crash(job: Row) -> None:
+    os._exit(9)
+
+
+if "--crash-before-commit" in sys.argv:
+    worker.generate_and_store_answer = store_and_crash
 if "--crash-after-commit" in sys.argv:
-    AsyncReservation.commit = commit_and_crash  # type: ignore[method-assign]
+    worker.settle_job = crash
 model.generate = generate_or_fail
 worker.PAUSE_S = 0.02
 asyncio.run(worker.run_jobs())
