@@ -2,7 +2,7 @@
 
 Store the policy and its plans, and set TALLYKEEP_URL to the output of the last command.
 
-    tallykeep policy put service tokens=0/month,metered
+    tallykeep policy put service tokens=0/month,metered,alert-remaining=200
     tallykeep plans put service pro tokens=10000
     tallykeep tokens create import-customer --scope check --scope billing --connection-string
 """
@@ -23,6 +23,9 @@ def import_customer(
     period = {"anchorTime": start_time_s * 1000}
     terms = client.change_terms(customer, "service", plan=plan, billing_period=period)
     (allowance,) = (limit["requests"] for limit in terms["limits"] if limit.get("name") == "tokens")
+    # Without the credits, the charge could log a warning of a low balance.
+    if credits > 0:
+        client.grant(customer, "service", limit="tokens", id="import", amount=credits)
     client.charge(
         customer,
         "service",
@@ -32,5 +35,3 @@ def import_customer(
         time_ms=export_time_s * 1000,
         idempotency_key=f"import-{customer}",
     )
-    if credits > 0:
-        client.grant(customer, "service", limit="tokens", id="import", amount=credits)

@@ -366,6 +366,20 @@ def test_imported_customer_keeps_the_unused_allowance_and_the_credits(
     assert sum(list_totals(recipe, name).values()) == total
 
 
+def test_import_does_not_warn_a_customer_with_credits_of_a_low_balance(
+    load: Load, node: InstalledCluster
+) -> None:
+    recipe, name, now_s = load("import_customer"), unique_name(), int(time.time())
+    times = {"start_time_s": now_s - 10 * DAY_S, "export_time_s": now_s - 60}
+    recipe.import_customer(name, "pro", used=12_000, credits=50_000, **times)
+    assert recipe.client.check(name, "service", cost={"tokens": 49_900}).allowed
+    with Client(
+        set_up(node, "import_customer"), log_binding="tallykeep.usage", timeout_s=30
+    ) as log:
+        warnings = log.query(user_id=name, action="low_balance").entries
+    assert [entry.details["remaining"] for entry in warnings] == [100]
+
+
 def test_scheduled_month_end_writes_a_statement_and_renews_the_allowance(load: Load) -> None:
     recipe, name = load("month_end"), unique_name()
     end_ms = recipe.schedule_month_end(name, 1)
