@@ -116,6 +116,14 @@ impl Api {
         self.settle(&["reservations", id, "extend"], json(&body))
     }
 
+    pub(crate) fn confirm(&self, id: &str) -> Request {
+        self.settle(&["reservations", id, "confirm"], b"{}".to_vec())
+    }
+
+    pub(crate) fn get_reservation(&self, id: &str) -> Request {
+        Request::get(["reservations", id]).parameters([("binding", self.limiter_binding.clone())])
+    }
+
     /// Builds a request to commit, release or extend reservations. These requests are idempotent, so they need no key.
     fn settle(&self, path: &[&str], body: Vec<u8>) -> Request {
         Request { hedge: Hedge::Soon, ..self.limiter_request(path, body).repeatable() }

@@ -14,6 +14,7 @@ use crate::error::{Error, Result, require};
 use crate::failover::Nodes;
 use crate::fallback::{Fallback, FallbackLimiter};
 use crate::limiter::{Limit, check_limits};
+use crate::orphan::ORPHAN_BATCHES_MAX;
 use crate::report::UNREPORTED_MAX;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -171,6 +172,7 @@ impl Builder {
             outage: Mutex::default(),
             reports: Default::default(),
             deliveries: Default::default(),
+            resent_orphans: Semaphore::new(ORPHAN_BATCHES_MAX),
             resent_settlements: Semaphore::new(UNREPORTED_MAX),
             renew_reservations: self.renew_reservations,
             sessions: Mutex::default(),

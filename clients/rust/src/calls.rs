@@ -13,8 +13,9 @@ use crate::batch::{self, Batch, Outcome, Queue};
 use crate::check::Check;
 use crate::error::{Error, Result, require};
 use crate::failover::Nodes;
-use crate::fallback::FallbackLimiter;
+use crate::fallback::{Fallback, FallbackLimiter};
 use crate::lock;
+use crate::orphan::{self, Orphan};
 use crate::outage::Outage;
 use crate::report::Reports;
 use crate::request::{Request, json};
@@ -37,6 +38,8 @@ pub(crate) struct Calls {
     pub(crate) deliveries: watch::Sender<()>,
     /// Each settlement that is resent holds one permit.
     pub(crate) resent_settlements: Semaphore,
+    /// Each batch of orphans that is resent holds one permit.
+    pub(crate) resent_orphans: Semaphore,
     pub(crate) renew_reservations: bool,
     pub(crate) timeout: Duration,
     /// How long the cluster remembers an idempotency key after its last possible attempt.
@@ -110,8 +113,9 @@ impl Calls {
         let deadline = Instant::now() + self.timeout + request.wait;
         let permit = timeout_at(deadline, session.singles.acquire()).await;
         let _permit = permit.map_err(|_| Error::unsent())?;
-        let Some(node) = node else { return self.send(&session, request, deadline).await };
-        self.nodes.send_to(node, &self.transport(&session, self.timeout), request, deadline).await
+        let transport = self.transport(&session, self.timeout);
+        let Some(node) = node else { return self.send(&transport, request, deadline).await };
+        self.nodes.send_to(node, &transport, request, deadline).await
     }
 
     /// Starts a task that a flush waits for.
@@ -161,13 +165,28 @@ impl Calls {
         // A reservation whose caller goes away must still be released.
         let _pending = (kind == Kind::Reservations).then(|| self.deliveries.subscribe());
         let request = self.api.batch(kind, &items);
+        let transport = self.transport(session, self.timeout);
+        let resend = |end| self.resend(self.transport(session, RESEND_TIME), &request, end);
         let response = match kind {
-            Kind::BackgroundEntries => self.resend(session, &request, Some(batch.deadline)).await,
-            Kind::Reports => self.resend(session, &request, None).await,
-            _ => self.send(session, &request, batch.deadline).await,
+            Kind::BackgroundEntries => resend(Some(batch.deadline)).await,
+            Kind::Reports => resend(None).await,
+            _ => self.send(&transport, &request, batch.deadline).await,
         };
+        // A caller that receives the key in its error may repeat it to get the reservation.
+        let reveals_key =
+            self.local.fallback == Fallback::Fail && items.len() == 1 && !callers[0].is_closed();
         let outcomes = match response.and_then(|it| batch::split(self, kind, &it, items.len())) {
             Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
+            Err(error) if kind == Kind::Reservations && error.may_be_applied() && !reveals_key => {
+                let error = error.without_key();
+                let orphans: Vec<_> =
+                    items.iter().map(|item| Orphan::new(item, error.clone())).collect();
+                let errors = orphans.iter().map(|orphan| Err(orphan.to_error())).collect();
+                let release =
+                    orphan::release(Arc::clone(self), transport, request, batch.deadline, orphans);
+                self.spawn_delivery(&Handle::current(), release);
+                errors
+            }
             Err(error) => {
                 // The key belongs to the whole batch, so it cannot be used to retry a single call.
                 let error = if items.len() == 1 { error } else { error.without_key() };
@@ -183,20 +202,19 @@ impl Calls {
     /// Sends a request until it gets a response, or until `end`. Each round has the usual timeout, so that a connection
     /// that hangs is replaced. Without an `end`, the [`RESEND_TIME`] begins with the first round that may have been
     /// applied, because only then can the idempotency key expire.
-    async fn resend(
+    pub(crate) async fn resend(
         &self,
-        session: &Session,
+        mut transport: Transport,
         request: &Request,
         mut end: Option<Instant>,
     ) -> Result<Response> {
-        let mut transport = self.transport(session, RESEND_TIME);
         loop {
             let until = end.unwrap_or(Instant::now() + RESEND_TIME);
             let deadline = until.min(Instant::now() + self.timeout);
             match self.nodes.send(&transport, request, deadline).await {
                 Err(error) if end.is_none() && error.is_outage() && !error.may_be_applied() => {
                     // The token may be replaced during a long outage.
-                    transport = self.transport(session, RESEND_TIME);
+                    transport.token.clone_from(&lock(&self.token));
                 }
                 Err(error) if error.is_retryable() && Instant::now() + RESEND_PAUSE < until => {
                     end = Some(until)
@@ -209,12 +227,11 @@ impl Calls {
 
     async fn send(
         &self,
-        session: &Session,
+        transport: &Transport,
         request: &Request,
         deadline: Instant,
     ) -> Result<Response> {
-        let transport = self.transport(session, self.timeout);
-        let response = self.nodes.send(&transport, request, deadline).await;
+        let response = self.nodes.send(transport, request, deadline).await;
         // A request that timed out in the client's queue is no evidence of an outage.
         let is_unsent = response.as_ref().is_err_and(|error| error.node_errors().is_empty());
         if request.asks_for_decision && !is_unsent {
@@ -233,11 +250,11 @@ impl Calls {
         if outage.begin_probe(now, deadline) {
             drop(outage);
             let calls = Arc::clone(self);
-            let session = self.session()?;
+            let transport = self.transport(&*self.session()?, self.timeout);
             let request = self.api.batch(Kind::Checks, &[json(&check.clone().cost(0))]);
             tokio::spawn(async move {
                 // `send` records the result in `outage`.
-                let _ = calls.send(&session, &request, deadline).await;
+                let _ = calls.send(&transport, &request, deadline).await;
                 lock(&calls.outage).end_probe(now);
             });
         }

@@ -23,6 +23,7 @@ use crate::export::{Export, Format};
 use crate::fallback::Fallback;
 use crate::filter::{Filter, Query};
 use crate::limiter::{Cost, Decision, Refund};
+use crate::orphan::Orphan;
 use crate::request::{Request, json};
 use crate::reservation::{Location, Reservation, Reserved};
 use crate::response::Response;
@@ -220,7 +221,8 @@ impl Client {
     }
 
     /// Returns a handle to the reservation with this id, which [`Reservation::into_id`] has returned, possibly in
-    /// another process. The handle renews and settles like the original, unless it only [extends](Reservation::extend).
+    /// another process. Dropping the handle leaves the reservation open. Begin each attempt of a queued job with
+    /// [`Reservation::confirm`].
     pub fn reservation(&self, id: &str) -> Reservation {
         Reservation::from_id(&self.calls, id)
     }
@@ -271,7 +273,15 @@ impl Client {
             Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
             Err(error) if error.is_outage() || is_lost(&error) => {
                 // The cluster may have billed a check. It bills a reservation whose response was lost only on expiry.
-                let is_unbilled = matches!(group.expiry, Some((_, OnExpiry::Release)))
+                let on_expiry = group.expiry.map(|(_, on_expiry)| on_expiry);
+                let is_charged = on_expiry == Some(OnExpiry::Charge);
+                if is_charged && is_lost(&error) {
+                    // Its id is unknown, so it can only be logged.
+                    drop(Orphan::new(&group.to_json(), error.clone()));
+                }
+                let bill_after = error.released().filter(|_| is_charged).cloned();
+                let is_unbilled = on_expiry == Some(OnExpiry::Release)
+                    || bill_after.is_some()
                     || !(error.may_be_applied() || is_lost(&error));
                 let (decision, key) = local.decide(group, error)?;
                 let billed = if is_unbilled && decision.allowed { group.checks } else { &[] };
@@ -280,7 +290,7 @@ impl Client {
                     bills.for_each(|(usage, _)| usage.report(&self.calls, &Handle::current()));
                     return Ok(Reserved { decision, reservation: None });
                 };
-                let location = Location::Fallback { key, bills: bills.collect() };
+                let location = Location::Fallback { key, bills: bills.collect(), bill_after };
                 let reservation = Some(Reservation::new(&self.calls, location));
                 Ok(Reserved { decision, reservation })
             }
@@ -339,7 +349,12 @@ impl Client {
     pub async fn flush(&self) -> bool {
         let Calls { reports, deliveries, .. } = &*self.calls;
         reports.pending.send_replace(());
-        let delivered = async { tokio::join!(reports.pending.closed(), deliveries.closed()) };
+        let delivered = async {
+            deliveries.closed().await;
+            // The release of an orphan can lead to a report.
+            reports.pending.send_replace(());
+            reports.pending.closed().await;
+        };
         timeout(self.calls.timeout, delivered).await.is_ok()
     }
 

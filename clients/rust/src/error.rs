@@ -4,6 +4,8 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
+use crate::orphan::Released;
+
 /// The result of a call.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -49,6 +51,8 @@ pub struct Error {
     node_errors: Arc<[String]>,
     /// The call's `Idempotency-Key`.
     key: Option<Arc<str>>,
+    /// Set for a reservation that is resent as an orphan.
+    released: Option<Box<Released>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
@@ -64,6 +68,7 @@ impl Error {
             may_be_applied: false,
             node_errors: Arc::default(),
             key: None,
+            released: None,
             source: None,
         }
     }
@@ -127,6 +132,14 @@ impl Error {
     /// Removes the key, for a call of a batch: the key belongs to the whole batch.
     pub(crate) fn without_key(self) -> Self {
         Self { key: None, ..self }
+    }
+
+    pub(crate) fn with_released(self, released: Released) -> Self {
+        Self { released: Some(Box::new(released)), ..self }
+    }
+
+    pub(crate) fn released(&self) -> Option<&Released> {
+        self.released.as_deref()
     }
 
     pub(crate) fn with_source(

@@ -162,9 +162,8 @@ impl FallbackLimiter {
         group: &Group<'_>,
         error: Error,
     ) -> Result<(Decision, Option<String>)> {
-        let mut memory = lock(&self.memory);
+        let memory = lock(&self.memory);
         let now_ms = self.now_ms();
-        let is_logged = is_log_due(&mut memory.next_fallback_log_ms, now_ms);
         let applied = |check| memory.find_applied_limits(check, now_ms);
         let checks = group.checks.iter();
         let checks: Vec<_> =
@@ -197,11 +196,16 @@ impl FallbackLimiter {
             }
         }
         drop(memory);
-        if is_logged {
-            log::warn!("checks are decided by the fallback {:?}: {error}", self.fallback);
-        }
+        self.warn(&error);
         let reservation_id = if is_allowed { id } else { None };
         Ok((Decision::combine(results, group.is_list), reservation_id))
+    }
+
+    /// Logs that the cluster has returned `error` instead of a decision.
+    pub(crate) fn warn(&self, error: &Error) {
+        if is_log_due(&mut lock(&self.memory).next_fallback_log_ms, self.now_ms()) {
+            log::warn!("checks are decided by the fallback {:?}: {error}", self.fallback);
+        }
     }
 
     /// Returns the bill for a check, unless it is known to be unmetered.

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::calls::Calls;
+use crate::confirmation::{ReservationError, renew_or_readmit};
 use crate::error::Result;
 use crate::reservation::Location;
+use crate::response::Response;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -23,22 +24,23 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
-    /// Starts to renew a reservation that had the time `left` at the instant `since`.
+    /// Starts to renew a reservation that had the time `left` at the instant `since`. The renewals of an attempt
+    /// also regain a hold that has expired.
     pub(crate) fn start(
         calls: Arc<Calls>,
-        runtime: &Handle,
         location: Location,
+        is_attempt: bool,
         since: Instant,
         left: Duration,
     ) -> Self {
         let (sender, mut receiver) = watch::channel(schedule(since, left));
-        runtime.spawn(async move {
+        tokio::spawn(async move {
             loop {
                 let due = *receiver.borrow_and_update();
                 tokio::select! {
                     biased;
                     changed = receiver.changed() => if changed.is_err() { return },
-                    () = renew(&calls, &location, due, since + RENEWAL_TIME_MAX) => return,
+                    () = renew(&calls, &location, is_attempt, due, since + RENEWAL_TIME_MAX) => return,
                 }
             }
         });
@@ -56,15 +58,26 @@ fn schedule(since: Instant, left: Duration) -> Instant {
 }
 
 /// Renews a reservation from `due` until `end`, or until the cluster rejects that.
-async fn renew(calls: &Calls, location: &Location, mut due: Instant, end: Instant) {
+async fn renew(
+    calls: &Calls,
+    location: &Location,
+    is_attempt: bool,
+    mut due: Instant,
+    end: Instant,
+) {
     let mut backoff = INTERVAL_MIN;
     while due < end {
         sleep_until(due).await;
         let sent_at = Instant::now();
         // Most tasks end before their first request, and need no memory for it.
-        match Box::pin(extend(calls, location, None)).await {
+        let renewed = if is_attempt {
+            Box::pin(renew_or_readmit(calls, location)).await
+        } else {
+            Box::pin(extend(calls, location, None)).await.map_err(ReservationError::from)
+        };
+        match renewed {
             Ok(left) => (due, backoff) = (schedule(sent_at, left), INTERVAL_MIN),
-            Err(error) if error.is_outage() => {
+            Err(ReservationError::Failed(error)) if error.is_outage() => {
                 due = Instant::now() + backoff;
                 backoff = BACKOFF_MAX.min(backoff * 2);
             }
@@ -79,16 +92,11 @@ pub(crate) async fn extend(
     location: &Location,
     ttl_ms: Option<u64>,
 ) -> Result<Duration> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Extended {
-        expires_in_ms: u64,
-    }
     calls.check_process()?;
     let left_ms = match location {
         Location::Cluster(id) => {
             let response = calls.send_single(&calls.api.extend(id, ttl_ms), None).await?;
-            Some(response.json::<Extended>()?.expires_in_ms)
+            return parse_time_left(&response);
         }
         Location::Fallback { key, .. } => {
             calls.local.counts().extend(key, ttl_ms, calls.local.now_ms())
@@ -97,4 +105,13 @@ pub(crate) async fn extend(
     };
     // A local reservation that holds nothing needs no further renewal.
     Ok(left_ms.map_or(Duration::MAX, Duration::from_millis))
+}
+
+pub(crate) fn parse_time_left(response: &Response) -> Result<Duration> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Extended {
+        expires_in_ms: u64,
+    }
+    Ok(Duration::from_millis(response.json::<Extended>()?.expires_in_ms))
 }

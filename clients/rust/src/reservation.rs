@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -11,16 +10,16 @@ use tokio::time::Instant;
 use crate::api;
 use crate::calls::Calls;
 use crate::check::Check;
+use crate::confirmation::{self, ReservationError};
 use crate::error::{Error, Result};
 use crate::fallback::Bill;
 use crate::limiter::{Cost, Decision};
+use crate::orphan::Released;
 use crate::renewal::{self, Renewal};
 use crate::settlement::{Action, Estimate, Settlement};
 
 /// The id of every reservation that the fallback has made.
 const LOCAL_ID: &str = "local";
-/// The time that a handle made from an id assumes to be left, until its first renewal returns the actual time.
-const ASSUMED_TTL: Duration = Duration::from_secs(1);
 
 /// The result of [`Client::reserve`](crate::Client::reserve).
 #[derive(Debug)]
@@ -35,9 +34,10 @@ pub struct Reserved {
 /// An estimated cost that is counted until the actual cost is known.
 ///
 /// While this value exists, a task [renews](crate::Builder::renew_reservations) the reservation. To hand it to a queue,
-/// or to leave it open for another attempt, call [`into_id`](Self::into_id).
+/// call [`into_id`](Self::into_id). A handle that is made from that id renews only after [`confirm`](Self::confirm), and
+/// dropping it settles nothing.
 ///
-/// Dropping a reservation, as after an error, a panic or a cancellation, commits the cost that was
+/// Dropping the original, as after an error, a panic or a cancellation, commits the cost that was
 /// [recorded](Self::record) so far. For limits without a recorded cost, that is 0 if they are metered or the reserved
 /// cost names them, and otherwise the reserved cost. So a failed call frees its slot, bills only what it has recorded,
 /// and still counts as a request.
@@ -48,6 +48,7 @@ pub struct Reserved {
 /// A settlement that is rejected or given up goes to the `log` target `tallykeep::usage`, as a JSON item of
 /// `POST /settle/batch`. The target `tallykeep::settlement` gets the item with the further fields `reason`,
 /// `mayBeBilled` and `reserved`, which lists the `type`, `identifier` and `cost` of each check that the handle knows.
+/// A reservation whose response was lost, and which cannot be released, appears there as `unreleased`.
 #[must_use = "dropping a reservation commits it"]
 pub struct Reservation {
     calls: Arc<Calls>,
@@ -59,7 +60,7 @@ pub struct Reservation {
     recorded: Option<Cost>,
     renewal: Option<Renewal>,
     on_drop: Option<Action>,
-    is_extended: AtomicBool,
+    is_attempt: bool,
 }
 
 /// Where a reservation is kept.
@@ -67,8 +68,9 @@ pub struct Reservation {
 pub(crate) enum Location {
     /// In the cluster, under this id.
     Cluster(String),
-    /// In the fallback's counts, under `key`. The handle owns the bills, so that they outlast the ttl.
-    Fallback { key: String, bills: Vec<Bill> },
+    /// In the fallback's counts, under `key`. The handle owns the bills, so that they outlast the ttl. With
+    /// `bill_after`, they are reported only once the cluster's copy of the reservation is released.
+    Fallback { key: String, bills: Vec<Bill>, bill_after: Option<Released> },
     /// A fallback made the reservation, and only its id is left.
     Lost,
 }
@@ -93,14 +95,16 @@ impl Reservation {
             recorded: None,
             renewal: None,
             on_drop: Some(Action::Release),
-            is_extended: AtomicBool::new(false),
+            is_attempt: false,
         }
     }
 
     pub(crate) fn from_id(calls: &Arc<Calls>, id: &str) -> Self {
         let location =
             if id == LOCAL_ID { Location::Lost } else { Location::Cluster(id.to_owned()) };
-        Self::new(calls, location).begin_scope(&[], Instant::now(), ASSUMED_TTL)
+        let mut handle = Self::new(calls, location);
+        handle.on_drop = None;
+        handle
     }
 
     /// Prepares the handle for the application: the reservation is renewed, and a drop commits it.
@@ -112,13 +116,35 @@ impl Reservation {
     ) -> Self {
         self.reserved = checks.iter().map(Estimate::from).collect();
         self.on_drop = Some(Action::CommitFailed);
-        if self.calls.renew_reservations
-            && let Some(runtime) = &self.runtime
-        {
-            let calls = Arc::clone(&self.calls);
-            self.renewal = Some(Renewal::start(calls, runtime, self.location.clone(), since, ttl));
-        }
+        self.start_renewal(since, ttl);
         self
+    }
+
+    fn start_renewal(&mut self, since: Instant, left: Duration) {
+        if self.calls.renew_reservations {
+            let (calls, location) = (Arc::clone(&self.calls), self.location.clone());
+            self.renewal = Some(Renewal::start(calls, location, self.is_attempt, since, left));
+        }
+    }
+
+    /// Begins an attempt of a queued job: `client.reservation(id).confirm().await?`. The hold is renewed or, if it has
+    /// expired, decided again. The returned handle keeps renewing it.
+    ///
+    /// [Commit](Self::commit) if the work succeeds. Of concurrent attempts, the first commit counts, and the others
+    /// succeed without effect. Dropping the handle leaves the reservation open for the next attempt, so
+    /// [release](Self::release) it after the final failure.
+    ///
+    /// # Errors
+    /// If the hold cannot be confirmed. An outage is an error only with [`Fallback::Deny`](crate::Fallback::Deny) and
+    /// [`Fallback::Fail`](crate::Fallback::Fail).
+    pub async fn confirm(mut self) -> std::result::Result<Self, ReservationError> {
+        self.on_drop = None;
+        self.is_attempt = true;
+        self.runtime = Some(Handle::current());
+        let sent_at = Instant::now();
+        let left = confirmation::confirm(&self.calls, &self.location).await?;
+        self.start_renewal(sent_at, left);
+        Ok(self)
     }
 
     /// Returns the reservation's id.
@@ -143,7 +169,8 @@ impl Reservation {
 
     /// Settles the reservation at its actual cost: `cost`, or else the recorded cost, or else the reserved cost. Any
     /// unused amount is refunded, and any excess is counted, even beyond the limit. With a cost by name, unlisted
-    /// limits have their recorded cost, or else the reserved cost.
+    /// limits have their recorded cost, or else the reserved cost. If the reserved cost named limits, a number above 0
+    /// applies only to those and to metered limits.
     ///
     /// The commit starts with this call, and is sent even if the future is dropped. It is counted once, however often
     /// it is repeated.
@@ -159,7 +186,7 @@ impl Reservation {
         if let Some(cost) = cost.into() {
             self.record(cost);
         }
-        self.settle(Action::Commit)
+        self.settle(if self.is_attempt { Action::CommitAttempt } else { Action::Commit })
     }
 
     /// Refunds everything that the reservation has counted. The release is sent like a [commit](Self::commit).
@@ -173,22 +200,15 @@ impl Reservation {
 
     /// Sets the reservation to expire `ttl` from now: 1 ms to a day.
     ///
-    /// After this call, dropping a handle made from an id leaves the reservation open, unless it has recorded a cost.
-    ///
     /// # Errors
     /// Any [`crate::ErrorKind`]; `reservation_expired` if it has expired.
-    pub fn extend(&self, ttl: Duration) -> impl Future<Output = Result<()>> {
-        // A heartbeat must not settle the reservation, even if it is cancelled before its first poll.
-        self.is_extended.store(true, Ordering::Relaxed);
-        async move {
-            let sent_at = Instant::now();
-            let left =
-                renewal::extend(&self.calls, &self.location, Some(api::ttl_ms(ttl)?)).await?;
-            if let Some(renewal) = &self.renewal {
-                renewal.reschedule(sent_at, left);
-            }
-            Ok(())
+    pub async fn extend(&self, ttl: Duration) -> Result<()> {
+        let sent_at = Instant::now();
+        let left = renewal::extend(&self.calls, &self.location, Some(api::ttl_ms(ttl)?)).await?;
+        if let Some(renewal) = &self.renewal {
+            renewal.reschedule(sent_at, left);
         }
+        Ok(())
     }
 
     /// Starts the settlement, and returns a future of its result.
@@ -212,9 +232,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let is_from_id = self.reserved.is_empty();
-        let is_heartbeat = is_from_id && *self.is_extended.get_mut() && self.recorded.is_none();
-        if !is_heartbeat && let Some(action) = self.on_drop {
+        if let Some(action) = self.on_drop {
             drop(self.settle(action));
         }
     }

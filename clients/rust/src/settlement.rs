@@ -12,13 +12,17 @@ use crate::api::Kind;
 use crate::api::omit_nulls;
 use crate::calls::{Calls, RESEND_PAUSE};
 use crate::check::Check;
+use crate::confirmation::is_committed;
 use crate::error::{Error, Result};
 use crate::fallback::Bill;
 use crate::limiter::Cost;
+use crate::orphan::Released;
 use crate::report::{USAGE_TARGET, Usage};
 use crate::request::json;
 use crate::reservation::Location;
 
+/// The `log` target of the details of reservations that could not be settled.
+pub(crate) const SETTLEMENT_TARGET: &str = "tallykeep::settlement";
 const LOST_MESSAGE: &str =
     "the fallback made this reservation during an outage, so it cannot be billed by its id";
 
@@ -26,6 +30,8 @@ const LOST_MESSAGE: &str =
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Action {
     Commit,
+    /// The commit of one attempt of a job, which another attempt may precede.
+    CommitAttempt,
     /// A commit in which metered limits, and those that the reserved cost names, count 0 by default.
     CommitFailed,
     Release,
@@ -82,7 +88,9 @@ impl Settlement {
                 calls.spawn_delivery(runtime, self.send(Arc::clone(calls), sender));
                 return receiver;
             }
-            (_, Location::Fallback { key, bills }) => self.apply(calls, runtime, key, bills),
+            (_, Location::Fallback { key, bills, bill_after }) => self
+                .apply(calls, key, bills)
+                .map(|usage| report(calls, runtime, usage, bill_after.clone())),
             (_, Location::Lost) if self.action == Action::Release => Ok(()),
             (_, Location::Lost) => Err(Error::argument(LOST_MESSAGE)),
         };
@@ -96,38 +104,49 @@ impl Settlement {
         self.cost.iter().try_for_each(|cost| cost.validate("cost").and(cost.validate_names()))
     }
 
-    /// Settles a reservation of the fallback, and reports its usage.
-    fn apply(&self, calls: &Arc<Calls>, runtime: &Handle, key: &str, bills: &[Bill]) -> Result<()> {
-        let actual = match self.action {
-            Action::Commit => self.cost.clone(),
-            Action::CommitFailed => {
-                let costs = self.reserved.iter().map(|one| one.cost.clone());
-                let mut named: Vec<_> =
-                    costs.filter(|one| matches!(one, Cost::ByName(_))).collect();
-                named.iter_mut().flat_map(Cost::amounts).for_each(|amount| *amount = 0);
-                let metered = calls.local.counts().list_metered(key);
-                named.extend(metered.iter().map(|name| Cost::from([(name.as_str(), 0)])));
-                named.into_iter().chain(self.cost.clone()).reduce(Cost::merge)
-            }
-            Action::Release => Some(Cost::All(0)),
-        };
+    /// Settles a reservation of the fallback, and returns the usage to report.
+    fn apply(&self, calls: &Calls, key: &str, bills: &[Bill]) -> Result<Vec<Usage>> {
+        let stated =
+            if self.action == Action::Release { Some(Cost::All(0)) } else { self.cost.clone() };
+        let metered = calls.local.counts().list_metered(key);
+        let actual = self.compute_actual_cost(stated.clone(), &metered);
         // The handle is gone, so even a commit that is rejected must free the slot.
         calls.local.counts().settle(key, actual.as_ref(), calls.local.now_ms());
-        actual.iter().try_for_each(|actual| validate_commit(bills, actual))?;
-        // Failed work bills only its recorded cost, even if the names of its metered limits are unknown.
-        let is_failed = self.action == Action::CommitFailed;
-        let billed = if is_failed { &self.cost } else { &actual };
+        stated.iter().try_for_each(|stated| validate_commit(bills, stated))?;
+        let mut billed = Vec::new();
         for (mut usage, metered) in bills.iter().cloned() {
-            if is_failed {
+            // Failed work bills only its recorded cost, even if the names of its metered limits are unknown.
+            if self.action == Action::CommitFailed {
                 usage.cost.amounts().for_each(|amount| *amount = 0);
             }
-            let cost = match billed {
+            let cost = match &stated {
                 Some(actual) => usage.cost.settle(actual, &metered),
                 None => usage.cost,
             };
-            Usage { cost, ..usage }.report(calls, runtime);
+            billed.push(Usage { cost, ..usage });
         }
-        Ok(())
+        Ok(billed)
+    }
+
+    /// Returns the cost that the settlement counts (rule 13 of `counting.md`).
+    fn compute_actual_cost(&self, stated: Option<Cost>, metered: &[String]) -> Option<Cost> {
+        let mut named = Vec::new();
+        for estimate in &self.reserved {
+            if let Cost::ByName(costs) = &estimate.cost {
+                named.extend(costs.keys());
+            }
+        }
+        let to_work_cost = |amount| {
+            let names = named.iter().copied().chain(metered);
+            Cost::ByName(names.map(|name| (name.clone(), amount)).collect())
+        };
+        match stated {
+            Some(Cost::All(amount @ 1..)) if !named.is_empty() => Some(to_work_cost(amount)),
+            _ if self.action == Action::CommitFailed => {
+                Some(stated.into_iter().fold(to_work_cost(0), Cost::merge))
+            }
+            _ => stated,
+        }
     }
 
     /// Sends the settlement, and gives the result to `caller`. It is resent for as long as an outage lasts, because the
@@ -148,11 +167,18 @@ impl Settlement {
         let was_in_doubt = std::mem::replace(&mut self.may_be_billed, true);
         let item = json(&self.to_item());
         let outcome = calls.send_batched(Kind::Settlements, item).await;
-        let result = outcome.and_then(|outcome| outcome.response.error_for_status());
+        let mut result = outcome.and_then(|outcome| outcome.response.error_for_status());
         if let Err(error) = &result {
             let is_gone =
                 matches!(error.code(), Some("unknown_reservation" | "reservation_settled"));
             self.may_be_billed = was_in_doubt || is_gone || error.may_be_applied();
+            if self.action == Action::CommitAttempt && error.code() == Some("reservation_settled") {
+                result = match is_committed(calls, self.location.id()).await {
+                    Ok(true) => Ok(()),
+                    Ok(false) => result,
+                    Err(error) => Err(error),
+                };
+            }
         }
         self.result = Some(result.clone());
         result
@@ -161,7 +187,9 @@ impl Settlement {
     /// Returns the settlement as an item of `POST /settle/batch`.
     fn to_item(&self) -> Value {
         let mut item = match self.action {
-            Action::Commit => json!({"action": "commit", "cost": self.cost}),
+            Action::Commit | Action::CommitAttempt => {
+                json!({"action": "commit", "cost": self.cost})
+            }
             Action::CommitFailed => json!({"action": "commit", "cost": self.cost, "failed": true}),
             Action::Release => json!({"action": "release"}),
         };
@@ -181,10 +209,24 @@ impl Drop for Settlement {
         line["reserved"] = json!(self.reserved);
         line["reason"] = reason.into();
         line["mayBeBilled"] = self.may_be_billed.into();
-        log::error!(target: "tallykeep::settlement", "{line}");
+        log::error!(target: SETTLEMENT_TARGET, "{line}");
         // This line has no further fields, so that it can be sent as it is.
         log::error!(target: USAGE_TARGET, "{}", self.to_item());
     }
+}
+
+/// Reports the usage of a local reservation: at once, or `after` its orphan is released.
+fn report(calls: &Arc<Calls>, runtime: &Handle, usage: Vec<Usage>, after: Option<Released>) {
+    let Some(mut released) = after else {
+        usage.into_iter().for_each(|one| one.report(calls, runtime));
+        return;
+    };
+    let shared = Arc::clone(calls);
+    calls.spawn_delivery(runtime, async move {
+        if released.wait_for(|is_released| *is_released).await.is_ok() {
+            report(&shared, &Handle::current(), usage, None);
+        }
+    });
 }
 
 /// Rejects the cost of a commit as the cluster would (rule 13 of `counting.md`).

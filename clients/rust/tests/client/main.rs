@@ -1,12 +1,14 @@
 //! Tests the client against fake nodes that inject faults, and against real nodes. The tests share one binary to save
 //! linking time.
 
+mod attempts;
 mod billing;
 mod cluster;
 mod fake;
 mod fallback;
 mod faults;
 mod nodes;
+mod orphans;
 mod readme;
 mod reservations;
 mod scenarios;

@@ -6,18 +6,18 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tallykeep_client::{Check, Client, Cost, ErrorKind, Fallback, OnExpiry, Reservation};
+use tallykeep_client::{Check, Client, Cost, ErrorKind, Fallback, Limit, OnExpiry, Reservation};
 use tokio::runtime::{self, Runtime};
 
-use crate::fake::{FakeNode, ReceivedRequest, Reply, problem};
+use crate::fake::{FakeNode, ReceivedRequest, Reply, dead_endpoint, problem};
 use crate::unbilled::Unbilled;
 use crate::wait::wait_for;
 
-const LONG: Duration = Duration::from_secs(60);
+pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 /// Returns a batch response in which every item succeeds. Each reservation gets the request's identifier as its id, so
 /// that tests can tell reservations apart.
-fn accept(request: &ReceivedRequest) -> String {
+pub(crate) fn accept(request: &ReceivedRequest) -> String {
     let allowed = |item: &Value| {
         let id = item["identifier"].as_str().unwrap_or("list");
         json!({"status": 200, "allowed": true, "remaining": 1, "resetTime": 1, "reservation": id})
@@ -49,7 +49,7 @@ async fn reserve(client: &Client, identifier: &str, cost: impl Into<Cost>) -> Re
 }
 
 /// Flushes the client, and returns all commits and releases that the node has received.
-async fn read_settlements(node: &FakeNode, client: &Client) -> Vec<Value> {
+pub(crate) async fn read_settlements(node: &FakeNode, client: &Client) -> Vec<Value> {
     assert!(client.flush().await);
     let batches = node.requests().into_iter().filter(|one| one.path == "/settle/batch");
     batches.flat_map(|one| one.items("settlements")).collect()
@@ -69,7 +69,7 @@ fn fail(id: &str, cost: Value) -> Value {
     item
 }
 
-fn release(id: &str) -> Value {
+pub(crate) fn release(id: &str) -> Value {
     json!({"reservation": id, "action": "release"})
 }
 
@@ -249,8 +249,9 @@ async fn renewal_survives_an_outage_and_ends_with_its_handle_or_a_rejection() {
     reserve_for("queued", 1).await.into_id();
     let disabled = Client::builder([&node.endpoint]).renew_reservations(false).build().unwrap();
     let _running = [
-        disabled.reservation("disabled"),
-        client.reservation("worker"),
+        disabled.reservation("disabled").confirm().await.unwrap(),
+        client.reservation("worker").confirm().await.unwrap(),
+        client.reservation("unconfirmed"),
         reserve_for("outage", 1).await,
         reserve_for("expired", 1).await,
         reserve_for("long", 1).await,
@@ -261,8 +262,8 @@ async fn renewal_survives_an_outage_and_ends_with_its_handle_or_a_rejection() {
     for id in ["worker", "outage", "shortened"] {
         wait_for(&format!("{id} is renewed"), async || count_renewals(id) >= 3).await;
     }
-    assert_eq!(["expired", "long"].map(count_renewals), [1; 2]);
-    assert_eq!(["committed", "queued", "disabled", "early"].map(count_renewals), [0; 4]);
+    assert_eq!(["expired", "long", "disabled"].map(count_renewals), [1; 3]);
+    assert_eq!(["committed", "queued", "unconfirmed", "early"].map(count_renewals), [0; 4]);
 }
 
 #[tokio::test]
@@ -289,7 +290,7 @@ fn commit_in_flight_at_runtime_shutdown_is_logged_as_possibly_billed() {
     let unbilled = Unbilled::capture();
     runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let (node, client) = start(|_, _| Some(Reply::Hang)).await;
-        drop(client.reservation("unanswered"));
+        drop(client.reservation("unanswered").commit(None));
         wait_for("the commit is sent", async || !node.requests().is_empty()).await;
     });
     assert_eq!(unbilled.find("unanswered")[0]["mayBeBilled"], true);
@@ -299,9 +300,8 @@ fn commit_in_flight_at_runtime_shutdown_is_logged_as_possibly_billed() {
 async fn handle_made_from_the_id_local_reports_that_it_cannot_bill() {
     let unbilled = Unbilled::capture();
     let (node, client) = start(|_, _| None).await;
-    let error = client.reservation("local").commit(None).await.unwrap_err();
+    let error = client.reservation("local").commit(Cost::from([("frames", 7)])).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Argument);
-    client.reservation("local").record([("frames", 7)]);
     assert_eq!(unbilled.find("frames")[0]["reason"], error.to_string());
     let reservation = client.reservation("local");
     reservation.extend(LONG).await.unwrap();
@@ -310,22 +310,20 @@ async fn handle_made_from_the_id_local_reports_that_it_cannot_bill() {
 }
 
 #[tokio::test]
-async fn handle_made_from_an_id_is_not_settled_if_it_only_extends() {
-    let (node, client) = start(|_, request| {
-        let body = json!({"expiresInMs": 60_000}).to_string();
-        request.path.ends_with("/extend").then(|| Reply::Complete(200, String::new(), body))
-    })
-    .await;
-    client.reservation("heartbeat").extend(LONG).await.unwrap();
-    drop(client.reservation("cancelled").extend(LONG));
-    reserve(&client, "original", 5).await.extend(LONG).await.unwrap();
-    let mut worker = client.reservation("worker");
-    worker.extend(LONG).await.unwrap();
-    worker.record(3);
-    drop(worker);
-    let mut settlements = read_settlements(&node, &client).await;
-    settlements.sort_by_key(|one| one["reservation"].to_string());
-    assert_eq!(settlements, [fail("original", Value::Null), fail("worker", json!(3))]);
+async fn fallback_applies_the_number_in_a_commit_to_the_limits_that_count_the_work() {
+    let limits = ["calls", "tokens"]
+        .map(|name| Limit { name: Some(name.to_owned()), ..Limit::new(10, 600_000) });
+    let check = Check::new("a", "t").limits(limits);
+    let named = || Cost::from([("tokens", 8)]);
+    for (estimate, cost, expected) in
+        [(named(), 7, [9, 3]), (named(), 0, [10, 10]), (Cost::All(8), 7, [3, 3])]
+    {
+        let client = Client::new([dead_endpoint().await]).unwrap();
+        let reserved = client.reserve(check.clone().cost(estimate), LONG, OnExpiry::Release).await;
+        reserved.unwrap().reservation.unwrap().commit(Cost::All(cost)).await.unwrap();
+        let decision = client.check(check.clone().cost(0)).await.unwrap();
+        assert_eq!(Vec::from_iter(decision.limits.iter().map(|one| one.remaining)), expected);
+    }
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{
     Check, Client, Cost, Decision, ErrorKind, Filter, Limit, LimitDecision, NewEntry, OnExpiry,
-    Query, Reservation, Result,
+    Query, Reservation, ReservationError, Result,
 };
 
 use crate::nodes::Cluster;
@@ -27,6 +27,8 @@ struct Caller<'a> {
     ids: BTreeMap<String, String>,
     /// The names of the reservations that a step hands over. They keep no handle, because that would be a scope.
     queued: Vec<&'a str>,
+    /// The names of the worker's handles, whose scopes begin with a confirmation.
+    jobs: Vec<&'a str>,
 }
 
 fn list(value: &Value) -> &[Value] {
@@ -89,6 +91,7 @@ impl<'a> Caller<'a> {
     fn new(cluster: &Cluster, client: &'a Client, identifier: &'a str, steps: &'a Value) -> Self {
         let worker = cluster.builder().timeout(LONG).build().unwrap();
         let handed_over = list(steps).iter().filter(|step| step["call"] == "handOver");
+        let jobs = handed_over.clone().map(|step| step["as"].as_str().unwrap()).collect();
         let queued = handed_over.map(|step| step["on"].as_str().unwrap()).collect();
         Self {
             client,
@@ -97,12 +100,16 @@ impl<'a> Caller<'a> {
             reservations: BTreeMap::new(),
             ids: BTreeMap::new(),
             queued,
+            jobs,
         }
     }
 
     async fn run(&mut self, step: &Value) {
         for _ in 0..step["times"].as_u64().unwrap_or(1) {
             let result = match step["on"].as_str() {
+                Some(name) if step["call"] == "failToConfirm" => {
+                    Ok(self.fail_to_confirm(name).await)
+                }
                 Some(name) => self.settle(name, step).await.map(|()| Value::Null),
                 None => self.call(step).await,
             };
@@ -127,13 +134,28 @@ impl<'a> Caller<'a> {
         }
     }
 
+    async fn fail_to_confirm(&self, name: &str) -> Value {
+        match self.worker.reservation(&self.ids[name]).confirm().await.unwrap_err() {
+            ReservationError::Denied(denial) => {
+                json!({"reason": "denied", "result": describe(&denial)})
+            }
+            other => json!({"reason": format!("{other:?}").to_lowercase()}),
+        }
+    }
+
     /// Runs a scenario step on the reservation `name`. If it has no handle, the worker makes one from its id.
     async fn settle(&mut self, name: &str, step: &Value) -> Result<()> {
         let stored = self.reservations.remove(name);
         let mut reservation = stored.unwrap_or_else(|| self.worker.reservation(&self.ids[name]));
+        if self.jobs.contains(&name) && matches!(step["call"].as_str(), Some("finish" | "fail")) {
+            reservation = reservation.confirm().await.unwrap();
+        }
+        self.reservations.insert(name.to_owned(), reservation);
         for inner in step["steps"].as_array().into_iter().flatten() {
             Box::pin(self.run(inner)).await;
         }
+        // An inner step may have settled the reservation.
+        let Some(mut reservation) = self.reservations.remove(name) else { return Ok(()) };
         let cost = parse_cost(&step["args"]["cost"]);
         match step["call"].as_str().unwrap() {
             "record" => {

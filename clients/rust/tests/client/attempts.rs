@@ -1,0 +1,85 @@
+//! Tests the attempts of a queued job with a fake node. The scenarios test them with a cluster.
+
+use serde_json::json;
+use tallykeep_client::{Client, Fallback, Reason, ReservationError};
+
+use crate::fake::{FakeNode, Reply, problem};
+use crate::reservations::LONG;
+use crate::unbilled::Unbilled;
+use crate::wait::wait_for;
+
+const HELD: (u16, &str) = (200, "active");
+const EXPIRED: (u16, &str) = (409, "reservation_expired");
+const SETTLED: (u16, &str) = (409, "reservation_settled");
+const OUTAGE: (u16, &str) = (503, "no_leader");
+
+/// Starts a node that sends `replies` in order. Each is a status, with an error's code or a reservation's state.
+async fn start(fallback: Fallback, replies: Vec<(u16, &'static str)>) -> (FakeNode, Client) {
+    let node = FakeNode::start(move |index, _| match replies[index] {
+        (200, state) => {
+            let body = json!({"state": state, "expiresInMs": 600_000});
+            Reply::Complete(200, String::new(), body.to_string())
+        }
+        (status, code) => problem(status, code, "retry-after: 3600\r\n"),
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).fallback(fallback);
+    (node, client.build().unwrap())
+}
+
+#[tokio::test]
+async fn attempt_that_cannot_be_decided_now_is_denied_with_a_retry_time() {
+    for (fallback, replies) in [
+        (Fallback::Deny, vec![OUTAGE]),
+        (Fallback::Deny, vec![EXPIRED, OUTAGE]),
+        (Fallback::Allow, vec![EXPIRED, (503, "not_yet_supported")]),
+        (Fallback::Allow, vec![EXPIRED, (404, "not_found")]),
+        (Fallback::Allow, vec![SETTLED, OUTAGE]),
+    ] {
+        let (_node, client) = start(fallback, replies).await;
+        let error = client.reservation("job").confirm().await.unwrap_err();
+        let ReservationError::Denied(denial) = error else { panic!("{error}") };
+        assert_eq!((denial.reason, denial.retry_after_s), (Some(Reason::Outage), Some(1)));
+    }
+}
+
+#[tokio::test]
+async fn attempt_begins_in_an_outage_and_regains_its_expired_hold_afterwards() {
+    for fallback in [Fallback::Local, Fallback::Allow] {
+        let (node, client) = start(fallback, vec![OUTAGE, EXPIRED, HELD]).await;
+        let _attempt = client.reservation("job").confirm().await.unwrap();
+        let is_confirmed =
+            async || node.requests().iter().any(|one| one.path.ends_with("/confirm"));
+        wait_for("the hold is confirmed", is_confirmed).await;
+    }
+}
+
+#[tokio::test]
+async fn attempt_fails_with_a_wrong_token_or_without_a_fallback() {
+    for (fallback, reply) in [(Fallback::Allow, (401, "unauthorized")), (Fallback::Fail, OUTAGE)] {
+        let (_node, client) = start(fallback, vec![reply]).await;
+        let result = client.reservation("job").confirm().await;
+        assert!(matches!(result, Err(ReservationError::Failed(_))));
+    }
+}
+
+#[tokio::test]
+async fn attempt_does_not_begin_with_an_unknown_id() {
+    let (_node, client) = start(Fallback::Allow, vec![(404, "unknown_reservation")]).await;
+    for id in ["local", "job"] {
+        assert!(matches!(client.reservation(id).confirm().await, Err(ReservationError::Unknown)));
+    }
+}
+
+#[tokio::test]
+async fn late_commit_fails_and_is_logged_unless_another_attempt_has_billed_the_job() {
+    let unbilled = Unbilled::capture();
+    for (state, is_billed) in [("committed", true), ("released", false)] {
+        let (_node, client) = start(Fallback::Deny, vec![HELD, SETTLED, (200, state)]).await;
+        let id = format!("attempt-{state}");
+        let attempt = client.reservation(&id).confirm().await.unwrap();
+        assert_eq!(attempt.commit(None).await.is_ok(), is_billed);
+        assert!(client.flush().await);
+        assert_eq!(unbilled.find(&id).is_empty(), is_billed);
+    }
+}
