@@ -6,6 +6,7 @@
 mod audit;
 pub mod bounds;
 pub mod cluster;
+mod csv_options;
 mod error;
 pub mod exit;
 mod limits;
@@ -27,6 +28,7 @@ use limits::{grants, limiter, plans, policy, reservation, terms, usage};
 
 pub use audit::inventory::ClusterLogs;
 pub use cluster::backup::transfer_progress_bar;
+pub use csv_options::{CsvEscape, CsvOptions};
 pub use error::{Error, read_file, write_error};
 pub use nodes::{Endpoints, LocalNode};
 pub use terminal::{

@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 
 use tallykeep_machine::limits::billing::BillingRecord;
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Namespace, NamespaceId, keys};
-use tallykeep_primitives::spreadsheet::escape;
+use tallykeep_primitives::spreadsheet::{Cell, format_csv};
 use tallykeep_primitives::time::format_millis;
 use tallykeep_primitives::usage::{Action, Statement, UsageEntry};
 use tallykeep_raft::Salvage;
@@ -98,33 +98,40 @@ impl LostUsage {
     ///
     /// # Errors
     /// If the file exists or cannot be written.
-    pub(super) fn write_csv(&self, old: &Salvage, path: &Path) -> io::Result<()> {
+    pub(super) fn write_csv(
+        &self,
+        old: &Salvage,
+        path: &Path,
+        escapes_formulas: bool,
+    ) -> io::Result<()> {
         let last_write_ms = old.last_write_ms()?;
         // The paths of the guide's routes are aliases of bindings.
         let bindings = old.bindings().into_iter().filter(|(name, _)| !name.starts_with('/'));
         let bindings: BTreeMap<_, _> =
             bindings.map(|(name, key)| (Namespace::new(&key).id(), name)).collect();
 
-        let mut writer = csv::Writer::from_writer(File::create_new(path)?);
-        writer.write_record(COLUMNS)?;
-        for (Period { namespace, type_, identifier, limit, start_ms }, change) in &self.periods {
+        let rows = self.periods.iter().map(|(period, change)| {
+            let Period { namespace, type_, identifier, limit, start_ms } = period;
             let account = keys::account_key(*namespace, keys::type_hash(type_), identifier);
             // A charge can be backdated by only 35 days, so this is the latest time at which the usage can have happened.
             let time_ms = last_write_ms.min(change.end_ms - 1).max(*start_ms);
-            writer.write_record([
-                &*escape(bindings.get(namespace).map_or("", String::as_str)),
-                &escape(type_),
-                &escape(identifier),
-                &escape(limit),
-                &format_millis(*start_ms),
-                &format_millis(change.end_ms),
-                &change.difference.to_string(),
-                &change.is_closed.to_string(),
-                &format_millis(time_ms),
-                &keys::statement_key(&account, limit, *start_ms),
-            ])?;
-        }
-        writer.into_inner().map_err(csv::IntoInnerError::into_error)?.sync_all()
+            [
+                Cell::text(bindings.get(namespace).map_or("", String::as_str)),
+                Cell::text(type_),
+                Cell::text(identifier),
+                Cell::text(limit),
+                Cell::text(format_millis(*start_ms)),
+                Cell::text(format_millis(change.end_ms)),
+                Cell::number(change.difference),
+                Cell::text(change.is_closed.to_string()),
+                Cell::text(format_millis(time_ms)),
+                Cell::text(keys::statement_key(&account, limit, *start_ms)),
+            ]
+        });
+        let rows = [COLUMNS.map(Cell::text)].into_iter().chain(rows);
+        let mut file = File::create_new(path)?;
+        file.write_all(&format_csv(rows, escapes_formulas))?;
+        file.sync_all()
     }
 
     /// Adds `sign` times the sums that the accounts in `data` have not written to the usage log yet.

@@ -6,7 +6,9 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use tallykeep_cli::{ClusterLogs, Endpoints, Error, errln, exit, out, outln, write_error};
+use tallykeep_cli::{
+    ClusterLogs, CsvOptions, Endpoints, Error, errln, exit, out, outln, write_error,
+};
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, entry_id, parse_day, utc_day};
 use tallykeep_primitives::time::format_millis;
@@ -36,6 +38,8 @@ pub struct Args {
     /// The usage that DIR has beyond it is written to `usage.csv`, by customer, limit and period.
     #[arg(long, value_name = "PATH")]
     starting_point: Option<PathBuf>,
+    #[command(flatten)]
+    csv: CsvOptions,
     /// Also export entries that are older than the cluster's retention.
     #[arg(long)]
     keep_expired: bool,
@@ -80,7 +84,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     fs::create_dir(&args.output).map_err(write_error(&args.output))?;
     if let Some(usage) = usage {
         let path = args.output.join("usage.csv");
-        usage.write_csv(&copy, &path).map_err(write_error(&path))?;
+        usage.write_csv(&copy, &path, args.csv.escapes_formulas()).map_err(write_error(&path))?;
         outln!(
             "{}: {} periods with lost usage or a lost statement\n  \
              retried requests may be billed already: see docs/operations/disasters.md#recover-lost-changes",

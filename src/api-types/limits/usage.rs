@@ -7,7 +7,7 @@ use serde_json::json;
 use tallykeep_primitives::bounded::{Integer, Name, Requests, TimeMs};
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::present::not_null;
-use tallykeep_primitives::spreadsheet::escape;
+use tallykeep_primitives::spreadsheet::Cell;
 use tallykeep_primitives::time::format_millis;
 use tallykeep_primitives::usage::{Credits, Grant, Statement};
 
@@ -61,30 +61,25 @@ impl UsagePeriod {
     pub const COLUMNS: &str = "type,identifier,limit,startTime,endTime,status,plan,allowance,admitted,refunded,corrections,\
         total,paidByAllowance,paidByCredits,overage,opening,granted,returned,used,expired,revoked,closing,incomplete";
 
-    /// Formats the period as a table row, escaping text that a spreadsheet would run as a formula.
-    pub fn to_row(&self) -> Vec<String> {
+    /// Formats the period as a table row.
+    pub fn to_row(&self) -> Vec<Cell<'_>> {
         let Statement { allowance, admitted, refunded, total, .. } = self.statement;
         let Statement { paid_by_allowance, paid_by_credits, overage, .. } = self.statement;
         let Statement { limit, start_time, end_time, plan, credits, incomplete, .. } =
             &self.statement;
         let Credits { opening, granted, returned, used, expired, revoked, closing } =
             credits.unwrap_or_default();
-        let mut row = Vec::from(
-            [&self.r#type, &self.identifier, limit].map(|text| escape(text).into_owned()),
-        );
-        row.extend([*start_time, *end_time].map(format_millis));
-        row.push(if self.status == UsageStatus::Open { "open" } else { "closed" }.to_owned());
-        row.push(escape(plan.as_deref().unwrap_or_default()).into_owned());
-        row.extend([allowance, admitted, refunded].map(|sum| sum.to_string()));
+        let mut row = Vec::from([&self.r#type, &self.identifier, limit].map(Cell::text));
+        row.extend([*start_time, *end_time].map(format_millis).map(Cell::text));
+        row.push(Cell::text(if self.status == UsageStatus::Open { "open" } else { "closed" }));
+        row.push(Cell::text(plan.as_deref().unwrap_or_default()));
+        row.extend([allowance, admitted, refunded].map(Cell::number));
         row.extend(
             [self.corrections, total, paid_by_allowance, paid_by_credits, overage]
-                .map(|sum| sum.to_string()),
+                .map(Cell::number),
         );
-        row.extend(
-            [opening, granted, returned, used, expired, revoked, closing]
-                .map(|sum| sum.to_string()),
-        );
-        row.push(incomplete.to_string());
+        row.extend([opening, granted, returned, used, expired, revoked, closing].map(Cell::number));
+        row.push(Cell::text(incomplete.to_string()));
         row
     }
 }
@@ -154,14 +149,13 @@ impl IdentifierGrant {
     pub const COLUMNS: &str =
         "type,identifier,limit,id,amount,used,balance,createdTime,expiresTime";
 
-    /// Formats the grant as a table row, escaping text that a spreadsheet would run as a formula.
-    pub fn to_row(&self) -> Vec<String> {
+    /// Formats the grant as a table row.
+    pub fn to_row(&self) -> Vec<Cell<'_>> {
         let Self { r#type, identifier, grant } = self;
-        let texts = [r#type, identifier, &grant.limit, &grant.id];
-        let mut row = Vec::from(texts.map(|text| escape(text).into_owned()));
-        row.extend([grant.amount, grant.used, grant.balance].map(|credits| credits.to_string()));
-        row.push(format_millis(grant.created_time));
-        row.push(grant.expires_time.map(format_millis).unwrap_or_default());
+        let mut row = Vec::from([r#type, identifier, &grant.limit, &grant.id].map(Cell::text));
+        row.extend([grant.amount, grant.used, grant.balance].map(Cell::number));
+        row.push(Cell::text(format_millis(grant.created_time)));
+        row.push(Cell::text(grant.expires_time.map(format_millis).unwrap_or_default()));
         row
     }
 }

@@ -16,12 +16,12 @@ use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
 use tallykeep_runtime::partial::{PartialFile, check_overwrite};
 
 use super::filters::Filters;
-use super::import::{CsvEscape, Format};
+use super::import::Format;
 use super::query::warn_if_archived;
 use crate::nodes::Nodes;
 use crate::target::Target;
 use crate::terminal::progress_bar;
-use crate::{Error, errln, write_error};
+use crate::{CsvOptions, Error, errln, write_error};
 
 /// Arguments of `tallykeep export`.
 #[derive(Clone, Debug, clap::Args)]
@@ -34,9 +34,8 @@ pub struct Args {
     /// Format of the export. By default, it is inferred from the file extension, with JSON as the fallback.
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// How to escape CSV cells that a spreadsheet could execute as formulas.
-    #[arg(long, value_enum, default_value = "apostrophe-v1")]
-    csv_escape: CsvEscape,
+    #[command(flatten)]
+    csv: CsvOptions,
     /// Begin CSV with a byte order mark, which Excel needs to detect UTF-8.
     #[arg(long)]
     csv_bom: bool,
@@ -91,7 +90,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         true => Format::Ndjson,
         false => args.format.or_else(|| Format::from_extension(&args.file)).unwrap_or(Format::Json),
     };
-    let client_format = format.to_client_format(args.csv_escape != CsvEscape::None);
+    let client_format = format.to_client_format(args.csv.escapes_formulas());
     let request = match (args.bundle, &args.target.binding) {
         (true, None) => Request::get(["ledger", "tlog", "bundle"]),
         (true, Some(_)) if args.target.has_object() => {

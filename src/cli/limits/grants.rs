@@ -7,6 +7,7 @@ use serde_json::json;
 use tallykeep_api_types::{Grants, IdentifierGrant};
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
+use tallykeep_primitives::spreadsheet::Cell;
 use tallykeep_primitives::usage::Grant;
 
 use super::usage::Format;
@@ -14,7 +15,7 @@ use crate::bounds::COMMAND_TIMEOUT;
 use crate::terminal::{
     self, Table, format_optional, format_table, print_response, to_body, to_json,
 };
-use crate::{Endpoints, Error, errln, time};
+use crate::{CsvOptions, Endpoints, Error, errln, time};
 
 const HEADING: [&str; 8] =
     ["ID", "LIMIT", "STATE", "AMOUNT", "USED", "BALANCE", "REMOVED", "EXPIRES"];
@@ -82,6 +83,8 @@ struct List {
     /// The output format.
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
+    #[command(flatten)]
+    csv: CsvOptions,
 }
 
 /// Runs the command, and prints the grants that it concerns.
@@ -128,14 +131,14 @@ async fn print_list(client: &Client, list: &List, args: &Args) -> Result<ExitCod
         ("type", list.r#type.clone()),
         ("identifier", list.identifier.clone()),
     ]);
-    let (columns, to_row): (Vec<&str>, fn(&IdentifierGrant) -> _) = match list.format {
+    let (columns, to_row): (_, fn(&IdentifierGrant) -> Vec<Cell<'_>>) = match list.format {
         Format::Table if list.identifier.is_some() => {
-            (HEADING.into(), |one| to_cells(&one.grant).to_vec())
+            (HEADING.to_vec(), |one| to_cells(&one.grant).map(Cell::text).into())
         }
         Format::Table => ([&["TYPE", "IDENTIFIER"][..], &HEADING].concat(), to_cells_with_owner),
         _ => (IdentifierGrant::COLUMNS.split(',').collect(), IdentifierGrant::to_row),
     };
-    let mut header = Some(columns.into_iter().map(str::to_owned).collect());
+    let mut header = Some(columns.into_iter());
     let mut table = Table::default();
     let mut next = Some(first.clone());
     while let Some(request) = next {
@@ -143,8 +146,9 @@ async fn print_list(client: &Client, list: &List, args: &Args) -> Result<ExitCod
         let text = if args.json {
             (to_json(&page) + "\n").into_bytes()
         } else {
-            let rows = header.take().into_iter().chain(page.grants.iter().map(to_row));
-            list.format.format_page(&mut table, &page.grants, rows)
+            let header = header.take().map(|names| names.map(Cell::text).collect());
+            let rows = header.into_iter().chain(page.grants.iter().map(to_row));
+            list.format.format_page(list.csv, &mut table, &page.grants, rows)
         };
         if !terminal::print(&text)? {
             break;
@@ -156,8 +160,12 @@ async fn print_list(client: &Client, list: &List, args: &Args) -> Result<ExitCod
 
 fn to_cells_with_owner(
     IdentifierGrant { r#type, identifier, grant }: &IdentifierGrant,
-) -> Vec<String> {
-    [r#type.clone(), identifier.clone()].into_iter().chain(to_cells(grant)).collect()
+) -> Vec<Cell<'_>> {
+    [r#type.clone(), identifier.clone()]
+        .into_iter()
+        .chain(to_cells(grant))
+        .map(Cell::text)
+        .collect()
 }
 
 fn to_cells(grant: &Grant) -> [String; HEADING.len()] {

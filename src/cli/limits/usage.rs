@@ -9,16 +9,20 @@ use serde::Serialize;
 use tallykeep_api_types::{UsagePage, UsagePeriod};
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
+use tallykeep_primitives::spreadsheet::{Cell, format_csv};
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::terminal::{self, Table, sanitize, to_json};
-use crate::{Endpoints, Error, time};
+use crate::{CsvOptions, Endpoints, Error, time};
 
 /// Arguments of `tallykeep usage`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     /// Show only this identifier.
     identifier: Option<String>,
+    /// Show only identifiers that start with this text.
+    #[arg(long, value_name = "PREFIX")]
+    identifier_prefix: Option<String>,
     /// Show only the policy of this type.
     #[arg(long = "type", value_name = "TYPE")]
     type_: Option<String>,
@@ -45,6 +49,8 @@ pub struct Args {
     /// The output format.
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
+    #[command(flatten)]
+    csv: CsvOptions,
     /// Write the receipts of the statements and their corrections into this directory, for `tallykeep verify`.
     #[arg(long, value_name = "DIR")]
     receipts: Option<PathBuf>,
@@ -64,26 +70,22 @@ pub(super) enum Format {
 
 impl Format {
     /// Formats one page of a list: its `items` as NDJSON, or its `rows` as CSV or as the next part of `table`.
-    pub(super) fn format_page(
+    pub(super) fn format_page<'a>(
         self,
+        csv: CsvOptions,
         table: &mut Table,
         items: &[impl Serialize],
-        rows: impl Iterator<Item = Vec<String>>,
+        rows: impl Iterator<Item = Vec<Cell<'a>>>,
     ) -> Vec<u8> {
         match self {
-            Self::Table => table.format_rows(rows).into_bytes(),
+            Self::Table => {
+                let rows = rows.map(|row| row.iter().map(Cell::to_string).collect::<Vec<_>>());
+                table.format_rows(rows).into_bytes()
+            }
             Self::Ndjson => {
                 items.iter().map(|item| to_json(item) + "\n").collect::<String>().into_bytes()
             }
-            Self::Csv => {
-                let mut writer = csv::WriterBuilder::new()
-                    .terminator(csv::Terminator::CRLF)
-                    .from_writer(Vec::new());
-                for row in rows {
-                    writer.write_record(row).expect("writing to a Vec cannot fail");
-                }
-                writer.into_inner().expect("writing to a Vec cannot fail")
-            }
+            Self::Csv => format_csv(rows, csv.escapes_formulas()),
         }
     }
 }
@@ -102,10 +104,11 @@ fn parse_bound(text: &str, is_start: bool) -> Result<Parameter, String> {
 }
 
 /// Formats a period as one row, or with `by_day` as one row for each day.
-fn to_rows(period: &UsagePeriod, by_day: bool) -> Vec<Vec<String>> {
+fn to_rows(period: &UsagePeriod, by_day: bool) -> Vec<Vec<Cell<'_>>> {
     let row = period.to_row();
     let days = period.statement.days.iter();
-    let days = days.map(|(date, total)| [&row[..3], &[date.clone(), total.to_string()]].concat());
+    let days =
+        days.map(|(date, total)| [&row[..3], &[Cell::text(date), Cell::number(*total)]].concat());
     if by_day { days.collect() } else { vec![row] }
 }
 
@@ -119,6 +122,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         ("binding", args.binding),
         ("type", args.type_),
         ("identifier", args.identifier),
+        ("identifierPrefix", args.identifier_prefix),
         ("status", args.period_status),
         ("minPercent", args.min_percent.map(|percent| percent.to_string())),
     ]);
@@ -128,7 +132,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let mut next = Some(first.clone());
     let columns =
         if args.by_day { "type,identifier,limit,date,total" } else { UsagePeriod::COLUMNS };
-    let mut header = Some(columns.split(',').map(str::to_owned).collect());
+    let mut header = Some(columns.split(','));
     while let Some(request) = next {
         let UsagePage { periods, cursor } = client.call(&request).await?.json()?;
         next = cursor.map(|cursor| first.clone().parameter("cursor", cursor));
@@ -138,8 +142,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             }
         }
         let rows = periods.iter().flat_map(|period| to_rows(period, args.by_day));
-        let rows = header.take().into_iter().chain(rows);
-        let text = args.format.format_page(&mut table, &periods, rows);
+        let header = header.take().map(|names| names.map(Cell::text).collect());
+        let rows = header.into_iter().chain(rows);
+        let text = args.format.format_page(args.csv, &mut table, &periods, rows);
         // The receipts are still wanted if standard output is closed.
         if !terminal::print(&text)? && args.receipts.is_none() {
             break;

@@ -87,6 +87,8 @@ parameters! {
         r#type: Option<Name>,
         /// Only this identifier.
         identifier: Option<Name>,
+        /// Only identifiers that start with this text.
+        identifier_prefix: Option<Name>,
         /// Only open periods, or only closed ones.
         status: Option<api::UsageStatus>,
         /// Only open periods that have reached this share of their limit.
@@ -103,6 +105,8 @@ parameters! {
         end_date: Option<String>,
         /// The default is `json`. `csv` returns all periods, and is not allowed with `limit` or `cursor`.
         format: Option<ListFormat>,
+        /// In CSV, cells that a spreadsheet would run get an apostrophe, unless this is `none`.
+        csv_escape: Option<CsvEscape>,
         /// The maximum number of periods. An identifier's open periods are never split.
         limit: Option<Integer<1, { USAGE_LIMIT_MAX as u64 }>>,
         /// The `cursor` of the previous page of the same list.
@@ -117,6 +121,8 @@ parameters! {
         identifier: Option<Name>,
         /// The default is `json`. `csv` returns all grants, and is not allowed with `limit` or `cursor`.
         format: Option<ListFormat>,
+        /// In CSV, cells that a spreadsheet would run get an apostrophe, unless this is `none`.
+        csv_escape: Option<CsvEscape>,
         /// The maximum number of grants. An identifier's grants under one policy are never split.
         limit: Option<Integer<1, { USAGE_LIMIT_MAX as u64 }>>,
         /// The `cursor` of the previous page of the same list.
@@ -281,20 +287,19 @@ parameters! {
     struct StoreParameters {
         /// The binding. By default the one that `/check` uses.
         binding: Option<String>,
-        /// Change nothing.
+        /// Change nothing, and list the `confirmationReasons`.
         #[serde(default)]
         dry_run: bool,
-        /// Proceed even if the count of a limit ends, or its credits are stranded.
+        /// Proceed even if customers would lose a count, a cap, credits or some of their allowance.
         #[serde(default)]
         confirm: bool,
     }
 
-    /// The parameters of a change of a plan, and of the routes that delete policies.
+    /// The parameters of the routes that can delete policies.
     struct ConfirmParameters {
         /// The binding. By default the one that `/check` uses.
         binding: Option<String>,
-        /// Proceed even if a plan in use drops a limit, a deleted policy has terms or open billing periods, or credits are
-        /// stranded.
+        /// Proceed even if a deleted policy is in use, or customers would lose a cap, credits or some of their allowance.
         #[serde(default)]
         confirm: bool,
     }

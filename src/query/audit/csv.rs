@@ -7,18 +7,16 @@ use std::borrow::Cow;
 use std::io;
 
 use chrono::{DateTime, SecondsFormat};
-use csv::{QuoteStyle, Terminator, WriterBuilder};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use tallykeep_primitives::altered::Source;
-use tallykeep_primitives::spreadsheet;
+use tallykeep_primitives::spreadsheet::{self, Cell};
 
 use super::details::Text;
 
 /// The header line of an export.
 pub const HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details,other\r\n";
-const ROW_END: &[u8] = b"\r\n";
 /// The fields that have their own column.
 const COLUMNS: [&str; 7] = ["id", "timestamp", "type", "action", "userId", "ip", "details"];
 
@@ -46,12 +44,7 @@ struct Columns<'a> {
 /// # Errors
 /// If a body is not an entry's JSON object.
 pub fn format_rows<B: AsRef<[u8]>>(bodies: &[B], escape: bool) -> io::Result<Vec<u8>> {
-    let mut cells = WriterBuilder::new()
-        .quote_style(QuoteStyle::Necessary)
-        .terminator(Terminator::CRLF)
-        .from_writer(Vec::new());
     let mut rows = Vec::new();
-    let mut written = 0;
     for body in bodies {
         let entry: Columns<'_> = serde_json::from_slice(body.as_ref()).map_err(|error| {
             io::Error::other(format!("cannot convert an entry to CSV: {error}"))
@@ -60,25 +53,12 @@ pub fn format_rows<B: AsRef<[u8]>>(bodies: &[B], escape: bool) -> io::Result<Vec
             .ok_or_else(|| io::Error::other("an entry's timestamp is out of range"))?
             .to_rfc3339_opts(SecondsFormat::Millis, true);
         let texts = [&entry.type_, &entry.action, &entry.user_id, &entry.ip]
-            .map(|text| text.as_ref().map_or("", |text| &text.0))
-            .map(|text| if escape { spreadsheet::escape(text) } else { text.into() });
-        let texts = texts.iter().map(|text| text.as_bytes());
-        cells.write_record([entry.id.as_bytes(), time.as_bytes()].into_iter().chain(texts))?;
-        cells.flush()?;
-        let row = &cells.get_ref()[written..];
-        rows.extend_from_slice(row.strip_suffix(ROW_END).unwrap_or(row));
-        written = cells.get_ref().len();
-        // `details` is always in quotes, as in the guide; the writer has one style for all.
+            .map(|text| Cell::text(text.as_ref().map_or("", |text| &text.0)));
         let other = extra_fields_json(body.as_ref())?;
-        for json in [entry.details.map(RawValue::get), other.as_deref()] {
-            rows.push(b',');
-            if let Some(json) = json {
-                rows.push(b'"');
-                rows.extend_from_slice(json.replace('"', "\"\"").as_bytes());
-                rows.push(b'"');
-            }
-        }
-        rows.extend_from_slice(ROW_END);
+        let objects = [entry.details.map(RawValue::get), other.as_deref()]
+            .map(|json| json.map_or(Cell::text(""), Cell::Json));
+        let row = [Cell::text(entry.id), Cell::text(time)].into_iter().chain(texts).chain(objects);
+        rows.extend(spreadsheet::format_csv([row], escape));
     }
     Ok(rows)
 }
@@ -118,7 +98,7 @@ mod tests {
         let bodies = [
             r#"{"id":"abc","timestamp":1634558400000,"type":"wix_request","action":"api_call","userId":"user-123","ip":"192.168.1.1","details":{"endpoint":"/api/wix","n":9007199254740993}}"#,
             r#"{"id":"abd","timestamp":1634558400007,"type":"a,b","action":"say \"hi\"","ip":"","details":{},"more":1.0}"#,
-            r#"{"id":"abe","timestamp":0,"type":"=1+1","action":"'@x","userId":"'fine","details":{}}"#,
+            r#"{"id":"-A1","timestamp":0,"type":"=1+1","action":"'@x","userId":"'fine","details":{}}"#,
         ];
         let rows = String::from_utf8(format_rows(&bodies, true).unwrap()).unwrap();
         assert_eq!(
@@ -126,11 +106,11 @@ mod tests {
             "abc,2021-10-18T12:00:00.000Z,wix_request,api_call,user-123,192.168.1.1,\
              \"{\"\"endpoint\"\":\"\"/api/wix\"\",\"\"n\"\":9007199254740993}\",\r\n\
              abd,2021-10-18T12:00:00.007Z,\"a,b\",\"say \"\"hi\"\"\",,,\"{}\",\"{\"\"ip\"\":\"\"\"\",\"\"more\"\":1.0}\"\r\n\
-             abe,1970-01-01T00:00:00.000Z,'=1+1,''@x,'fine,,\"{}\",\r\n"
+             '-A1,1970-01-01T00:00:00.000Z,'=1+1,''@x,'fine,,\"{}\",\r\n"
         );
         assert_eq!(HEADER, b"id,timestamp,type,action,userId,ip,details,other\r\n");
         let plain = String::from_utf8(format_rows(&bodies[2..], false).unwrap()).unwrap();
-        assert_eq!(plain, "abe,1970-01-01T00:00:00.000Z,=1+1,'@x,'fine,,\"{}\",\r\n");
+        assert_eq!(plain, "-A1,1970-01-01T00:00:00.000Z,=1+1,'@x,'fine,,\"{}\",\r\n");
     }
 
     #[test]
@@ -143,7 +123,7 @@ mod tests {
 
         #[test]
         fn csv_rows_round_trip_through_a_csv_parser(
-            texts in prop::collection::vec("('{0,2}[=+@＝－\r\n\t\0'\"a, é-]){0,5}.{0,4}", 4),
+            texts in prop::collection::vec("('{0,2}[=+@＝－\r\n\t\0'\"a,; é-]){0,5}.{0,4}", 4),
             escape: bool,
         ) {
             let body = serde_json::json!({

@@ -18,6 +18,8 @@ pub struct AccountFilter {
     pub type_: Option<String>,
     /// The identifier.
     pub identifier: Option<String>,
+    /// The text that the identifier must start with, which may be empty.
+    pub identifier_prefix: String,
     /// Unless this is empty, `type:identifier` must start with one of these prefixes.
     pub name_prefixes: Vec<String>,
 }
@@ -94,7 +96,8 @@ impl AccountFilter {
             self.name_prefixes.is_empty()
                 || self.name_prefixes.iter().any(|prefix| name.starts_with(prefix))
         };
-        match self.identifier.as_deref() {
+        let first = first.max(self.identifier_prefix.as_str());
+        let next = match self.identifier.as_deref() {
             Some(only) => (first <= only && is_allowed(only)).then_some(only),
             None if is_allowed(first) => Some(first),
             None => self
@@ -103,6 +106,26 @@ impl AccountFilter {
                 .filter_map(|prefix| prefix.strip_prefix(type_)?.strip_prefix(':'))
                 .filter(|start| first < *start)
                 .min(),
-        }
+        };
+        next.filter(|next| next.starts_with(&self.identifier_prefix))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scan_seeks_to_the_identifier_prefix_and_leaves_the_type_after_it() {
+        let filter = AccountFilter {
+            namespace: NamespaceId(Default::default()),
+            type_: None,
+            identifier: None,
+            identifier_prefix: "acme/".to_owned(),
+            name_prefixes: Vec::new(),
+        };
+        let next =
+            ["acme", "acme/large", "acme2"].map(|first| filter.find_next_match("api", first));
+        assert_eq!(next, [Some("acme/"), Some("acme/large"), None]);
     }
 }

@@ -28,6 +28,8 @@ pub struct Query {
     pub type_: Option<String>,
     /// The identifier.
     pub identifier: Option<String>,
+    /// The text that the identifier must start with, which may be empty.
+    pub identifier_prefix: String,
     /// The range that must contain a period's last millisecond, in ms since the Unix epoch. Adjacent ranges therefore
     /// never share a period.
     pub last_ms: RangeInclusive<u64>,
@@ -104,8 +106,14 @@ pub fn page(
     if query.is_open == Some(false) {
         from = None;
     }
-    let Query { namespace, type_, identifier, .. } = query.clone();
-    let accounts = AccountFilter { namespace, type_, identifier, name_prefixes: Vec::new() };
+    let Query { namespace, type_, identifier, identifier_prefix, .. } = query.clone();
+    let accounts = AccountFilter {
+        namespace,
+        type_,
+        identifier,
+        identifier_prefix,
+        name_prefixes: Vec::new(),
+    };
     // One snapshot, so that a period that ends meanwhile is not missed.
     let snapshot = match (&from, accounts.single_key()) {
         (None, _) => source.snapshot_without_cells(),
@@ -177,11 +185,14 @@ impl Page<'_> {
         snapshot: &dyn Snapshot,
         (from_day, before): (u32, u64),
     ) -> io::Result<Option<Cursor>> {
-        let Query { type_, identifier, last_ms, last_day: days, .. } = self.query;
+        let Query { type_, identifier, identifier_prefix, last_ms, last_day: days, .. } =
+            self.query;
         let mut filter = Filter::default().with(Field::Action, STATEMENT);
         for (field, text) in [(Field::Type, type_), (Field::UserId, identifier)] {
             filter = text.iter().fold(filter, |filter, text| filter.with(field, text));
         }
+        // The index has only whole identifiers. A search for the text avoids parsing most of the other statements.
+        filter.contains = (!identifier_prefix.is_empty()).then(|| identifier_prefix.clone());
         let [first_day, last_day] =
             [last_ms.start(), last_ms.end()].map(|ms| utc_day(ms.saturating_add(1)));
         // A statement is in the log of the UTC day of its end, which differs from its last local day by at most one.
@@ -225,7 +236,10 @@ impl Page<'_> {
         let Action::Statement(statement) = action else {
             return Err(inconsistent("the index lists another entry as a statement"));
         };
-        if namespace == hex::encode(self.query.namespace.0) && self.selects(&statement) {
+        if namespace == hex::encode(self.query.namespace.0)
+            && identifier.starts_with(&self.query.identifier_prefix)
+            && self.selects(&statement)
+        {
             let entries = vec![to_id(found)];
             self.periods.push(Period { type_, identifier, statement, corrections: 0, entries });
         }
@@ -240,6 +254,9 @@ impl Page<'_> {
         shard: &Shard,
         first: usize,
     ) -> io::Result<()> {
+        if first == self.periods.len() {
+            return Ok(());
+        }
         let mut periods = BTreeMap::<_, Vec<_>>::new();
         for period in &mut self.periods[first..] {
             periods.entry(period.identifier.clone()).or_default().push(period);

@@ -83,6 +83,7 @@ fn generate_history(count: u64) -> String {
                 "{:032x}",
                 u128::from(i).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
             ),
+            _ if i == 1 => "-A1".to_owned(),
             _ => format!("01a208b0-f3da-7000-8000-{i:012x}"),
         };
         let rest = match i % 5 {

@@ -72,6 +72,12 @@ async fn outstanding_credits_of_all_customers_are_listed_in_pages_and_as_csv() {
     );
     assert!(csv.starts_with(&start) && csv.lines().count() == 4, "{csv}");
     assert_eq!(cluster.command_ok("grants list api --format csv").await, csv);
+    let unchanged = csv.replace("'=idle", "=idle");
+    assert_eq!(api.get(1, "/grants?type=api&format=csv&csvEscape=none").await.text(), unchanged);
+    assert_eq!(
+        cluster.command_ok("grants list api --format csv --csv-escape none").await,
+        unchanged
+    );
     assert_eq!(
         cluster.command_ok("grants list --json").await.trim_end(),
         api.get(1, "/grants").await.text()
@@ -160,7 +166,6 @@ async fn confirmation_mentions_credits_exactly_if_the_change_would_strand_them()
         assert_eq!(mentions, [strands_credits; 2], "{line}: {stderr}");
     }
 
-    cluster.command_ok(&(import("user") + " --dry-run")).await;
     cluster.command_ok(&(import("user") + " --yes")).await;
     // Credits that are stranded already need no second confirmation, and are still listed.
     cluster.command_ok(&import("user")).await;

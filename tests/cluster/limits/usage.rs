@@ -176,6 +176,75 @@ async fn usage_can_be_filtered_by_identifier_and_by_percent_used() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn identifier_prefix_selects_open_and_closed_periods_that_the_token_allows() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
+    let api = cluster.api();
+    // JSON escapes the quotation mark in a statement.
+    let selected = ["acme/", "acme/\"é", "acme/a", "acme/b", "acme/c"];
+    let others = ["acme", "acme2/a", "a/acme/", "z/acme/", "Acme/a"];
+    let new = json!({"name": "acme", "scopes": ["read"], "namePrefixes": ["api:acme/"]});
+    let created = api.post(1, "/admin/tokens", new.to_string()).await.json();
+    let limited = api.with_token(created["token"].as_str());
+
+    for (status, window_ms) in [("closed", 1000), ("open", 3_600_000)] {
+        let policy = json!({"limits": [metered_limit(window_ms)]});
+        api.put(1, "/admin/policies/api?confirm=true", &policy).await;
+        for (identifier, other) in selected.into_iter().zip(others) {
+            charge(api, identifier, 1).await;
+            charge(api, other, 1).await;
+        }
+        if status == "closed" {
+            wait_until_periods_close(api, 1).await;
+        }
+        for (reader, query, expected) in [
+            (api, "identifierPrefix=acme/", &selected[..]),
+            (api, "identifierPrefix=acme/x", &[]),
+            (api, "identifierPrefix=acme/&identifier=z/acme/", &[]),
+            (&limited, "type=api&identifierPrefix=acme/", &selected),
+            (&limited, "type=api&identifierPrefix=acme/%22", &["acme/\"é"]),
+            (&limited, "type=api&identifierPrefix=a&identifier=acme/a", &["acme/a"]),
+        ] {
+            let found = periods(reader, 1, &format!("status={status}&{query}")).await;
+            let mut found: Vec<_> =
+                found.iter().map(|period| period["identifier"].as_str().unwrap()).collect();
+            found.sort_unstable();
+            assert_eq!(found, expected, "{status}: {query}");
+        }
+    }
+    assert_eq!(periods(api, 1, "identifierPrefix=acme/").await.len(), 2 * selected.len());
+
+    for query in [
+        "identifierPrefix=acme/",
+        "type=api&identifierPrefix=acme",
+        "type=web&identifierPrefix=acme/",
+        "type=api&identifierPrefix=acme/&identifier=acme",
+    ] {
+        limited.get(1, &format!("/usage?{query}")).await.problem(403, "name_not_allowed");
+    }
+    api.get(1, "/usage?identifierPrefix=").await.problem(400, "invalid_parameter");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn usage_is_escaped_for_spreadsheets_only_in_csv_and_only_by_default() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    put_policy(api, metered_limit(3_600_000)).await;
+    charge(api, "+1555", 1).await;
+    charge(api, "x;=1+1;", 1).await;
+
+    let csv = api.get(1, "/usage?format=csv").await.text();
+    assert!(csv.contains(",'+1555,") && csv.contains(",\"x;=1+1;\","), "{csv}");
+    assert_eq!(cluster.command_ok("usage --format csv").await, csv);
+
+    let unchanged = csv.replace("'+", "+");
+    assert_eq!(api.get(1, "/usage?format=csv&csvEscape=none").await.text(), unchanged);
+    assert_eq!(cluster.command_ok("usage --format csv --csv-escape none").await, unchanged);
+
+    let table = cluster.command_ok("usage --by-day --identifier-prefix +1").await;
+    assert!(table.contains(" +1555 ") && table.lines().count() == 2, "{table}");
+}
+
 /// A soft limit admits requests even after it is used up. Those requests must still be counted for
 /// billing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -129,7 +129,7 @@ async fn a_standby_takes_over_and_the_old_site_stops_and_lists_the_lost_usage() 
 
     let lost_from = crate::support::iso(now_ms());
     charge(&api, 1, "acme", 30).await;
-    charge(&api, 1, "new", 7).await;
+    charge(&api, 1, "+1555", 7).await;
     post(&api, 1, "/refund", "refunded", json!({"amount": {"tokens": 40}})).await;
     wait_for_lag(&cluster, |lag_s| lag_s > 0.0).await;
     let status = cluster.command_ok("status").await;
@@ -162,7 +162,19 @@ async fn a_standby_takes_over_and_the_old_site_stops_and_lists_the_lost_usage() 
     let (printed, rows) = salvage(api.url(STANDBY), &cluster.data(leader), None).await;
     assert!(printed.contains("Usage was not compared") && rows.is_empty(), "{printed}");
     let (_, rows) = salvage(api.url(STANDBY), &cluster.data(leader), Some(&copy)).await;
-    assert_eq!(summarize(&rows), ["acme 30 false", "new 7 false", "refunded -40 false"]);
+    assert_eq!(summarize(&rows), ["'+1555 7 false", "acme 30 false", "refunded -40 false"]);
+
+    let output = cluster.dir().join("unescaped");
+    let line = format!(
+        "salvage {} {} --endpoint {} --starting-point {} --csv-escape none",
+        cluster.data(leader).display(),
+        output.display(),
+        api.url(STANDBY),
+        copy.display()
+    );
+    run(&line.split(' ').collect::<Vec<_>>()).succeeds().await;
+    let csv = fs::read_to_string(output.join("usage.csv")).unwrap();
+    assert!(csv.contains(",+1555,"), "{csv}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

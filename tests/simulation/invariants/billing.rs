@@ -391,6 +391,7 @@ async fn wait_for_statement(process: &Process, customer: &Customer) -> Result<Ve
         last_ms: 0..=u64::MAX,
         last_day: 0..=u32::MAX,
         is_open: None,
+        identifier_prefix: String::new(),
         percent_min: None,
     };
     let deadline = Instant::now() + RECOVERY_TIMEOUT;

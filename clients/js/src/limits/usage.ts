@@ -30,7 +30,7 @@ export interface MeteredRefund extends Record<"allowance" | "credits" | "overage
 
 /** Selects periods. `limit` is the size of the page. A date, such as `2027-01-31`, refers to a period's last day. */
 export type UsageQuery = Partial<Record<UsageText, string> & Record<UsageNumber, number>> & Paging;
-type UsageText = "type" | "identifier" | "status" | "startDate" | "endDate";
+type UsageText = "type" | "identifier" | "identifierPrefix" | "status" | "startDate" | "endDate";
 type UsageNumber = "startTime" | "endTime" | "minPercent";
 type Paging = { limit?: number | undefined; cursor?: string | undefined };
 

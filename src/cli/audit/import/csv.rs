@@ -9,7 +9,8 @@ use tallykeep_primitives::altered::{Source, decode_latin1};
 use tallykeep_primitives::codec::invalid_data;
 use tallykeep_primitives::spreadsheet;
 
-use super::rows::{CsvEscape, Entry, Row, RowCallback, parse_timestamp_ms};
+use super::rows::{Entry, Row, RowCallback, parse_timestamp_ms};
+use crate::csv_options::CsvEscape;
 
 /// The column names, in order. The last column is optional.
 const COLUMNS: [&str; 8] =
@@ -81,7 +82,7 @@ fn parse_entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Resul
     let wrong = |error| format!("its column other is not a JSON object: {error}");
     let mut other: Vec<_> = other.fields().map_err(wrong)?.collect();
     let values = [
-        Some(quoted(id)),
+        Some(text(id)),
         Some(parse_timestamp_ms(time)?.to_string()),
         Some(text(kind)),
         Some(text(action)),

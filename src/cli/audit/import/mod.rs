@@ -24,9 +24,9 @@ use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
 
 use crate::bounds::{IMPORT_BATCH_BYTES, IMPORT_SORT_BYTES, IMPORT_TIMEOUT};
 use crate::terminal::{open_input, print_summary, progress_bar};
-use crate::{Endpoints, Error, exit};
+use crate::{CsvEscape, Endpoints, Error, exit};
 
-pub use rows::{CsvEscape, Format};
+pub use rows::Format;
 pub use summary::{Input, Summary};
 
 use rows::Row;

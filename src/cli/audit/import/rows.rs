@@ -10,6 +10,7 @@ use tallykeep_primitives::codec::invalid_data;
 
 use super::{csv, json};
 use crate::bounds::IMPORT_ROW_BYTES_MAX;
+use crate::csv_options::CsvEscape;
 
 /// Maximum number of bytes that are read for one row of an export. It exceeds the maximum size of an entry, because the
 /// row's text may be escaped twice and the parsers read ahead.
@@ -25,15 +26,6 @@ pub enum Format {
     Csv,
     /// One entry per line.
     Ndjson,
-}
-
-/// The escaping of CSV cells that a spreadsheet could execute as formulas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum CsvEscape {
-    /// Cells that a spreadsheet could execute are prefixed with an apostrophe.
-    ApostropheV1,
-    /// Cells are not escaped, as in exports from Durable Objects.
-    None,
 }
 
 /// One row of the file.

@@ -7,6 +7,7 @@ use tallykeep_api_types as api;
 use tallykeep_machine::{ChangeGrant, GrantAction, NewGrant, Operation, Outcome, View};
 use tallykeep_primitives::bounded::{Requests, TimeMs};
 use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::spreadsheet::Cell;
 use tallykeep_query::SnapshotSource;
 use tallykeep_query::limits::accounts::AccountFilter;
 use tallykeep_query::limits::grants::{self, AccountGrant};
@@ -36,10 +37,12 @@ pub(crate) async fn list(
         namespace: scope.namespace.id(),
         type_: query.r#type.map(String::from),
         identifier: query.identifier.map(String::from),
+        identifier_prefix: String::new(),
         name_prefixes: scope.restrictions.name_prefixes().to_vec(),
     };
     let reader = GrantReader { api, filter };
-    listing::respond(reader, query.format, query.limit, query.cursor, request).await
+    listing::respond(reader, query.format, query.csv_escape, query.limit, query.cursor, request)
+        .await
 }
 
 struct GrantReader {
@@ -87,7 +90,7 @@ impl Listing for GrantReader {
         api::Grants { grants, cursor }
     }
 
-    fn to_row(grant: &Self::Item) -> Vec<String> {
+    fn to_row(grant: &Self::Item) -> Vec<Cell<'_>> {
         grant.to_row()
     }
 }

@@ -10,12 +10,13 @@ use serde::Serialize;
 use tallykeep_primitives::bounded::Integer;
 use tallykeep_primitives::bounds::{QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
 use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::spreadsheet::{Cell, format_csv};
 use tallykeep_query::limits::usage::Cursor;
 use tallykeep_query::opaque::bad_cursor;
 use tallykeep_runtime::deadline;
 
 use crate::base::error::HttpResult;
-use crate::base::parameters::{ListFormat, invalid_parameter};
+use crate::base::parameters::{CsvEscape, ListFormat, invalid_parameter};
 use crate::base::response::json_response;
 use crate::base::stream::DetectsTruncation;
 
@@ -37,13 +38,14 @@ pub(super) trait Listing: Send + Sync + 'static {
     fn to_page(items: Vec<Self::Item>, cursor: Option<String>) -> impl Serialize;
 
     /// Formats an item as a row of the CSV.
-    fn to_row(item: &Self::Item) -> Vec<String>;
+    fn to_row(item: &Self::Item) -> Vec<Cell<'_>>;
 }
 
 /// Responds with a page of `listing` as JSON, or with all of it as CSV.
 pub(super) async fn respond<L: Listing>(
     listing: L,
     format: Option<ListFormat>,
+    csv_escape: Option<CsvEscape>,
     limit: Option<Integer<1, { USAGE_LIMIT_MAX as u64 }>>,
     cursor: Option<String>,
     request: Request,
@@ -58,7 +60,7 @@ pub(super) async fn respond<L: Listing>(
         Some(ListFormat::Csv) if limit.is_none() && cursor.is_none() => {
             let (mut parts, _) = request.into_parts();
             DetectsTruncation::from_request_parts(&mut parts, &()).await?;
-            let body = stream_csv(listing).await?;
+            let body = stream_csv(listing, csv_escape.is_none()).await?;
             Ok(([(CONTENT_TYPE, "text/csv; charset=utf-8")], body).into_response())
         }
         Some(ListFormat::Csv) => {
@@ -73,25 +75,17 @@ pub(super) fn invalid_cursor() -> Error {
 
 /// Streams all items as CSV, reading each page after the client has consumed the previous one. An error after the
 /// first page aborts the body.
-async fn stream_csv<L: Listing>(listing: L) -> Result<Body> {
+async fn stream_csv<L: Listing>(listing: L, escapes_formulas: bool) -> Result<Body> {
     let (items, cursor) = listing.read_page(USAGE_LIMIT_MAX, None).await?;
-    let header = L::COLUMNS.split(',').map(str::to_owned).collect();
-    let first = to_csv([header].into_iter().chain(items.iter().map(L::to_row)));
-    let rest = stream::try_unfold((listing, cursor), |(listing, cursor)| async move {
+    let header = L::COLUMNS.split(',').map(Cell::text).collect();
+    let first =
+        format_csv([header].into_iter().chain(items.iter().map(L::to_row)), escapes_formulas);
+    let rest = stream::try_unfold((listing, cursor), move |(listing, cursor)| async move {
         if cursor.is_none() {
             return Ok::<_, Error>(None);
         }
         let (items, cursor) = deadline::scope(listing.read_page(USAGE_LIMIT_MAX, cursor)).await?;
-        Ok(Some((to_csv(items.iter().map(L::to_row)), (listing, cursor))))
+        Ok(Some((format_csv(items.iter().map(L::to_row), escapes_formulas), (listing, cursor))))
     });
     Ok(Body::from_stream(stream::iter([Ok(first)]).chain(rest)))
-}
-
-fn to_csv(rows: impl Iterator<Item = Vec<String>>) -> Vec<u8> {
-    let mut writer =
-        csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
-    for row in rows {
-        writer.write_record(row).expect("writing to a Vec cannot fail");
-    }
-    writer.into_inner().expect("writing to a Vec cannot fail")
 }

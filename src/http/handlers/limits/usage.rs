@@ -8,6 +8,7 @@ use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Namespace, daily_shard, parse_day};
 use tallykeep_primitives::bounded::{Integer, TimeMs};
 use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::spreadsheet::Cell;
 use tallykeep_query::limits::usage::{self, Cursor, Period, Query};
 
 use super::listing::{self, Listing};
@@ -25,10 +26,12 @@ pub(crate) async fn list_usage(
 ) -> HttpResult {
     let type_ = query.r#type.map(String::from);
     let identifier = query.identifier.map(String::from);
+    let identifier_prefix = query.identifier_prefix.map(String::from);
+    // A token that allows a name also allows all names that start with it.
     let name = type_
         .as_ref()
-        .zip(identifier.as_ref())
-        .map(|(type_, identifier)| format!("{type_}:{identifier}"));
+        .zip(identifier.as_ref().or(identifier_prefix.as_ref()))
+        .map(|(type_, start)| format!("{type_}:{start}"));
     scope.restrictions.check_name(name.as_deref())?;
     let is_open = query.status.map(|status| status == UsageStatus::Open);
     let percent_min = query.min_percent.map(Integer::get);
@@ -49,9 +52,19 @@ pub(crate) async fn list_usage(
     let namespace = scope.namespace.id();
     let reader = UsageReader {
         api,
-        query: Query { namespace, type_, identifier, last_ms, last_day, is_open, percent_min },
+        query: Query {
+            namespace,
+            type_,
+            identifier,
+            identifier_prefix: identifier_prefix.unwrap_or_default(),
+            last_ms,
+            last_day,
+            is_open,
+            percent_min,
+        },
     };
-    listing::respond(reader, query.format, query.limit, query.cursor, request).await
+    listing::respond(reader, query.format, query.csv_escape, query.limit, query.cursor, request)
+        .await
 }
 
 struct UsageReader {
@@ -83,7 +96,7 @@ impl Listing for UsageReader {
         UsagePage { periods, cursor }
     }
 
-    fn to_row(period: &UsagePeriod) -> Vec<String> {
+    fn to_row(period: &UsagePeriod) -> Vec<Cell<'_>> {
         period.to_row()
     }
 }
