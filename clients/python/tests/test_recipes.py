@@ -380,6 +380,42 @@ def test_import_does_not_warn_a_customer_with_credits_of_a_low_balance(
     assert [entry.details["remaining"] for entry in warnings] == [100]
 
 
+def test_usage_of_one_customer_is_listed_by_day_and_by_model(
+    load: Load, node: InstalledCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    recipe = load("usage_by_model")
+    monkeypatch.setattr(recipe.client, "query_usage", partial(recipe.client.query_usage, limit=1))
+    for customer, model, tokens in [
+        ("globex", "large", 700),
+        ("globex", "vendor/small", 20),
+        ("globex-rival", "large", 5),
+    ]:
+        with recipe.reserve(customer, model, 1000)[1] as reservation:
+            reservation.record({"tokens": tokens})
+    assert not recipe.reserve("globex", "denied", 10_001)[0].allowed
+    assert list_totals(recipe, "globex") == {"tokens": 720}
+
+    # These days are in closed periods.
+    dates = []
+    for days in (33, 32):
+        time_s = int(time.time()) - days * DAY_S
+        recipe.client.charge("globex/large", "by-model", cost=days, time_ms=time_s * 1000)
+        dates.append(time.strftime("%Y-%m-%d", time.gmtime(time_s)))
+
+    usage = recipe.read_usage("globex", dates[0])
+    (command,) = re.findall(r"`tallykeep (usage .*?)`", PAGE)
+    _, *rows = map(str.split, node.run(*command.replace("acme", "globex").split()).splitlines())
+    assert usage == {
+        (date, name.removeprefix("globex/")): int(total) for _, name, _, date, total in rows
+    }
+
+    assert usage.pop((dates[0], "large")) == 33
+    assert recipe.read_usage("globex", dates[1]) == usage
+    assert usage.pop((dates[1], "large")) == 32
+    recent = sorted((model, total) for (_, model), total in usage.items())
+    assert recent == [("large", 700), ("vendor/small", 20)]
+
+
 def test_scheduled_month_end_writes_a_statement_and_renews_the_allowance(load: Load) -> None:
     recipe, name = load("month_end"), unique_name()
     end_ms = recipe.schedule_month_end(name, 1)
