@@ -38,9 +38,11 @@ database.executescript("""
         prompt TEXT,
         max_tokens INTEGER,
         attempts INTEGER NOT NULL DEFAULT 0,
+        retry_time_ms INTEGER NOT NULL DEFAULT 0,
         answer TEXT
     );
-    CREATE INDEX IF NOT EXISTS queue ON jobs (time_ms) WHERE reservation IS NOT NULL;
+    CREATE INDEX IF NOT EXISTS queue ON jobs (max(time_ms, retry_time_ms))
+        WHERE reservation IS NOT NULL;
     CREATE TABLE IF NOT EXISTS notices (
         id TEXT PRIMARY KEY,
         customer TEXT NOT NULL,

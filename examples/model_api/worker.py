@@ -16,17 +16,22 @@ from .services import JOB_TTL_MS, cluster, database, read_clock_ms
 
 ATTEMPTS_MAX = 3
 PAUSE_S = 1.0
+# These denials end by themselves. For a queued job, `rate_limited` refers to a concurrency limit.
+TEMPORARY_REASONS = ("outage", "open_reservations", "rate_limited")
 
 logger = logging.getLogger(__name__)
 
 
 async def run_jobs() -> None:
     """Works until it is cancelled. The database determines each step, so a crash loses none."""
-    query = "SELECT * FROM jobs WHERE reservation IS NOT NULL ORDER BY time_ms LIMIT 1"
+    query = (
+        "SELECT * FROM jobs WHERE reservation IS NOT NULL AND retry_time_ms <= ?"
+        " ORDER BY max(time_ms, retry_time_ms) LIMIT 1"
+    )
     async with cluster:
         while True:
             try:
-                job = database.execute(query).fetchone()
+                job = database.execute(query, [read_clock_ms()]).fetchone()
                 if job is None:
                     await asyncio.sleep(PAUSE_S)
                 elif job["answer"] is None and job["attempts"] < ATTEMPTS_MAX:
@@ -46,7 +51,20 @@ async def attempt_job(job: Row) -> None:
             reservation.record({"tokens": tokens})
     except ReservationError as error:
         logger.warning("cannot run %s: %s", job["id"], error)
-        await settle_job(job)
+        if (
+            error.retryable
+            and error.result is not None
+            and error.result.reason in TEMPORARY_REASONS
+        ):
+            postpone_job(job)
+        else:
+            await settle_job(job)
+
+
+def postpone_job(job: Row) -> None:
+    """Moves a job behind the others, because one of them may hold the tokens that it needs."""
+    retry_time_ms = read_clock_ms() + int(PAUSE_S * 1000)
+    database.execute("UPDATE jobs SET retry_time_ms = ? WHERE id = ?", [retry_time_ms, job["id"]])
 
 
 async def generate_and_store_answer(job: Row) -> int:

@@ -15,7 +15,7 @@ client = Client(fallback="deny")
 
 
 def reserve(customer: str, model: str, tokens_max: int) -> tuple[Decision, Reservation | None]:
-    """Reserves tokens for both the bill and the model's subtotal, so that the two always agree.
+    """Reserves tokens for both the bill and the model's subtotal. A refund must go to both too.
 
     A customer's id must not contain a slash. Run the call in `with reservation:`, and call
     `reservation.record({"tokens": used})` as it proceeds.

@@ -541,6 +541,24 @@ def test_expired_job_runs_only_if_it_is_allowed_again_but_a_stored_answer_is_alw
     assert other.balance() == (1000, 0)
 
 
+def test_job_that_is_denied_for_now_runs_after_the_job_that_holds_its_tokens(
+    api: httpx2.Client, billing: Client, directory: Path
+) -> None:
+    acme = Customer(api)
+    postponed = acme.queue("postponed", 599)
+    with closing(sqlite3.connect(directory / "model-api.db", timeout=60)) as database:
+        query = "SELECT reservation FROM jobs WHERE id = ?"
+        (id,) = database.execute(query, [postponed]).fetchone()
+    billing.reservation(id).extend(1)
+    wait_for("the hold has ended", lambda: acme.balance() == (1000, 0))
+    acme.queue("holding", 599)
+
+    with run_worker(directory):
+        assert acme.wait_for_job(postponed)["state"] == "succeeded"
+    assert (directory / "attempts").read_text().splitlines()[-2:] == ["holding", "postponed"]
+    assert acme.balance() == (1000 - 2 * 11, 0)
+
+
 def test_payments_do_not_lift_a_block(api: httpx2.Client, billing: Client) -> None:
     acme, now_ms = Customer(api), int(time.time()) * 1000
     billing.change_terms(acme.id, "models", block={})
