@@ -32,6 +32,7 @@ test("an attempt that cannot be decided now throws a retryable denial", async (t
     ["deny", { extend: EXPIRED, confirm: OUTAGE }],
     ["allow", { extend: EXPIRED, confirm: [503, "not_yet_supported"] }],
     ["allow", { extend: EXPIRED, confirm: [404, "not_found"] }],
+    ["allow", { extend: EXPIRED, confirm: [507, "reservations_full"] }],
     ["allow", { extend: SETTLED, job: OUTAGE }],
   ]) {
     const { client } = await setUp(t, responses, { fallback, renewReservations: false });
@@ -79,4 +80,24 @@ test("a late commit is reported, unless another attempt has billed the job", asy
     await client.reservation("job").run(() => {});
     assert.equal(mock.callCount(), reports);
   }
+});
+
+test("a failed commit counts as a release", async (t) => {
+  captureErrors(t);
+  const { mock } = t.mock.method(console, "log", () => {});
+  const responses = { batch: SETTLED, job: { state: "committed", failed: true } };
+  const { client } = await setUp(t, responses);
+  await client.reservation("job").run(() => {});
+  assert.equal(mock.callCount(), 1);
+  responses.extend = SETTLED;
+  await assert.rejects(client.reservation("job").run(assert.fail), { reason: "released" });
+});
+
+test("renewal continues after a denial", async (t) => {
+  const responses = { extend: { expiresInMs: 1 }, confirm: [503, "not_yet_supported"] };
+  const { client, calls } = await setUp(t, responses);
+  await client.reservation("job").run(() => {
+    responses.extend = EXPIRED;
+    return waitFor("the confirmation is repeated", () => calls.filter((call) => call === "confirm").length > 1);
+  });
 });

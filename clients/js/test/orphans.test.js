@@ -27,6 +27,7 @@ async function setUp(t, fallback, code = "unknown_outcome") {
   return {
     client: new Client({ endpoints: [endpoint], timeoutMs: 60_000, fallback }),
     requests,
+    lines,
     listItems: (kind) => requests.flatMap(({ body }) => JSON.parse(body)[kind] ?? []),
     countLogged: () => lines().filter((line) => line.includes("could not release")).length,
   };
@@ -60,6 +61,7 @@ test("a reservation is not resent if it was not applied, or has its caller's key
 });
 
 test("work that the fallback allowed is reported, unless its orphan is charged on expiry", async (t) => {
+  t.mock.method(console, "log", () => {});
   const { client, listItems, countLogged } = await setUp(t, "allow");
   const work = async (identifier, onExpiry, cost) =>
     (await client.reserve({ ...CHECK, identifier, onExpiry })).reservation.commit(cost);
@@ -74,12 +76,16 @@ test("work that the fallback allowed is reported, unless its orphan is charged o
   assert.deepEqual([costs.sort(), listItems("settlements").length, countLogged()], [[1, 2, 3], 2, 1]);
 });
 
-test("an orphan is logged instead of being resent after its key has ended", async (t) => {
+test("an orphan and the cost of its work are logged after its key has ended", async (t) => {
   const advance = stopClock(t);
-  const { client, requests, countLogged } = await setUp(t, "deny");
-  await client.reserve(CHECK);
+  const { mock } = t.mock.method(console, "log", () => {});
+  const { client, requests, lines, countLogged } = await setUp(t, "allow");
+  const { reservation } = await client.reserve({ ...CHECK, onExpiry: "charge" });
+  await reservation.commit(700);
   advance(1000 * /ttl=(\d+)/.exec(requests[0].headers["idempotency-key"])[1]);
   await waitFor("the orphan is logged", countLogged);
+  assert.match(lines().at(-1), /may be billed already/);
+  assert.equal(JSON.parse(mock.calls[0].arguments[0]).cost, 700);
   assert.equal(requests.length, 1);
 });
 

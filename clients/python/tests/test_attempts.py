@@ -14,7 +14,7 @@ from tallykeep_testing.wait import wait_for
 from test_reservations import cancel_until_done, list_reports, list_settled
 
 EXPIRED, SETTLED = (409, "reservation_expired"), (409, "reservation_settled")
-OUTAGE = 503, "no_leader"
+OUTAGE, FULL = (503, "no_leader"), (507, "reservations_full")
 
 
 def route(**responses: Any) -> Any:
@@ -39,6 +39,7 @@ def route(**responses: Any) -> Any:
         ("deny", {"extend": EXPIRED, "confirm": OUTAGE}),
         ("allow", {"extend": EXPIRED, "confirm": (503, "not_yet_supported")}),
         ("allow", {"extend": EXPIRED, "confirm": (404, "not_found")}),
+        ("allow", {"extend": EXPIRED, "confirm": FULL}),
         ("allow", {"extend": SETTLED, "job": OUTAGE}),
     ],
 )
@@ -117,3 +118,26 @@ def test_late_commit_is_logged_unless_another_attempt_has_billed_the_job(
     with client, client.reservation("job"):
         pass
     assert len(list_reports(caplog)) == reports
+
+
+def test_failed_commit_counts_as_a_release(
+    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    (node,) = nodes(grant)
+    client = connect([node.endpoint], timeout_s=60, renew_reservations=False)
+    with client.reservation("job"):
+        failed = {"state": "committed", "failed": True}
+        node.handler = route(extend=SETTLED, batch=SETTLED, job=failed)
+    with pytest.raises(ReservationError) as raised, client.reservation("job"):
+        pytest.fail("the work ran")
+    assert (raised.value.reason, len(list_reports(caplog))) == ("released", 1)
+
+
+def test_renewal_continues_after_a_denial(connect: Connect, nodes: Nodes) -> None:
+    (node,) = nodes(route(extend={"expiresInMs": 1}))
+    with connect([node.endpoint], timeout_s=60).reservation("job"):
+        node.handler = route(extend=EXPIRED, confirm=(503, "not_yet_supported"))
+        wait_for(
+            "the confirmation is repeated",
+            lambda: sum(one.path.endswith("/confirm") for one in node.requests) > 1,
+        )

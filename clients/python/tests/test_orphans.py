@@ -1,6 +1,7 @@
 """Tests the release of reservations that the cluster may have made without a response."""
 
 import asyncio
+import json
 from typing import Any
 
 import pytest
@@ -99,10 +100,14 @@ def test_orphan_is_logged_if_its_key_has_ended_or_the_queue_is_full(
     assert (len(node.requests), count_logged(caplog)) == (1, 1)
 
 
-def test_close_during_an_outage_logs_an_orphan(
+def test_close_during_an_outage_logs_an_orphan_and_the_cost_of_its_work(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     (node,) = nodes(lambda reply, _: reply.problem(503, "unknown_outcome", {"Retry-After": "600"}))
-    with Client([node.endpoint], timeout_s=60, fallback="deny") as client:
-        client.reserve("a", "llm")
+    with Client([node.endpoint], timeout_s=60, fallback="allow") as client:
+        _, reservation = client.reserve("a", "llm", cost=800, on_expiry="charge")
+        assert reservation is not None
+        reservation.commit(700)
     assert count_logged(caplog) == 1
+    assert "may be billed already" in caplog.messages[-2]
+    assert json.loads(caplog.messages[-1])["cost"] == 700

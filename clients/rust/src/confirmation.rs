@@ -21,7 +21,7 @@ pub enum ReservationError {
     Denied(Box<Decision>),
     /// The job is already billed.
     Committed,
-    /// The reservation was released.
+    /// The reservation was released, or committed as failed.
     Released,
     /// The cluster does not know the id, as five minutes after a commit or a release.
     Unknown,
@@ -71,7 +71,7 @@ pub(crate) async fn confirm(
     }
     if error.code() == Some("reservation_settled") {
         // No fallback allows the work any more, because it could not be billed.
-        error = match is_committed(calls, location.id()).await {
+        error = match has_succeeded(calls, location.id()).await {
             Ok(true) => return Err(ReservationError::Committed),
             Ok(false) => return Err(ReservationError::Released),
             Err(error) => error,
@@ -103,16 +103,22 @@ pub(crate) async fn renew_or_readmit(
         Some("cost_exceeds_limit" | "unknown_limit") => {
             Ok(Decision::deny_forever(Reason::RateLimited, now_ms))
         }
+        // No fallback applies to a full quota, because the hold is known to have ended.
+        _ if error.status() == Some(507) => Ok(Decision::deny(now_ms)),
         _ => Err(error),
     })?;
     Err(ReservationError::Denied(Box::new(denial)))
 }
 
-pub(crate) async fn is_committed(calls: &Calls, id: &str) -> Result<bool, Error> {
+/// Returns true if a reservation is committed, unless its commit reported a failure.
+pub(crate) async fn has_succeeded(calls: &Calls, id: &str) -> Result<bool, Error> {
     #[derive(Deserialize)]
     struct Status {
         state: String,
+        #[serde(default)]
+        failed: bool,
     }
     let response = calls.send_single(&calls.api.get_reservation(id), None).await?;
-    Ok(response.json::<Status>()?.state == "committed")
+    let status = response.json::<Status>()?;
+    Ok(status.state == "committed" && !status.failed)
 }

@@ -77,12 +77,20 @@ async fn renew(
         };
         match renewed {
             Ok(left) => (due, backoff) = (schedule(sent_at, left), INTERVAL_MIN),
-            Err(ReservationError::Failed(error)) if error.is_outage() => {
+            Err(error) if may_recover(&error) => {
                 due = Instant::now() + backoff;
                 backoff = BACKOFF_MAX.min(backoff * 2);
             }
             Err(error) => return log::debug!("a reservation is no longer renewed: {error}"),
         }
+    }
+}
+
+fn may_recover(error: &ReservationError) -> bool {
+    match error {
+        ReservationError::Denied(_) => true,
+        ReservationError::Failed(error) => error.is_outage(),
+        _ => false,
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -13,6 +13,7 @@ use crate::background::PendingItem;
 use crate::calls::Calls;
 use crate::limiter::{Cost, REQUESTS_MAX};
 use crate::lock;
+use crate::settlement::SETTLEMENT_TARGET;
 
 /// The `log` target of usage that could not be billed.
 pub(crate) const USAGE_TARGET: &str = "tallykeep::usage";
@@ -40,11 +41,13 @@ pub(crate) struct Reports {
 }
 
 impl Usage {
-    fn into_item(self) -> PendingItem {
+    fn to_charge(&self) -> Value {
         let Self { type_, identifier, time_s, cost } = self;
-        let charge =
-            json!({"type": type_, "identifier": identifier, "time": time_s * 1000, "cost": cost});
-        PendingItem(Kind::Reports, Some(charge.to_string().into()))
+        json!({"type": type_, "identifier": identifier, "time": time_s * 1000, "cost": cost})
+    }
+
+    fn into_item(self) -> PendingItem {
+        PendingItem(Kind::Reports, Some(self.to_charge().to_string().into()))
     }
 
     /// Adds the usage to its sum, which a task sends.
@@ -66,6 +69,23 @@ impl Usage {
             drop(open);
             let sum = OpenSum(Arc::clone(calls), Some(key));
             runtime.spawn(sum.send(calls.reports.pending.subscribe()));
+        }
+    }
+}
+
+/// Usage whose orphan the cluster may bill. Dropping it writes it to the application's log, which also happens if the
+/// runtime shuts down.
+pub(crate) struct UsageInDoubt(pub(crate) Vec<Usage>);
+
+impl Drop for UsageInDoubt {
+    fn drop(&mut self) {
+        for usage in &mut self.0 {
+            if usage.cost.amounts().any(|amount| *amount > 0) {
+                let charge = usage.to_charge();
+                let line = json!({"unreported": charge, "mayBeBilled": true});
+                log::error!(target: SETTLEMENT_TARGET, "{line}");
+                log::error!(target: USAGE_TARGET, "{charge}");
+            }
         }
     }
 }

@@ -12,12 +12,12 @@ use crate::api::Kind;
 use crate::api::omit_nulls;
 use crate::calls::{Calls, RESEND_PAUSE};
 use crate::check::Check;
-use crate::confirmation::is_committed;
+use crate::confirmation::has_succeeded;
 use crate::error::{Error, Result};
 use crate::fallback::Bill;
 use crate::limiter::Cost;
 use crate::orphan::Released;
-use crate::report::{USAGE_TARGET, Usage};
+use crate::report::{USAGE_TARGET, Usage, UsageInDoubt};
 use crate::request::json;
 use crate::reservation::Location;
 
@@ -173,7 +173,7 @@ impl Settlement {
                 matches!(error.code(), Some("unknown_reservation" | "reservation_settled"));
             self.may_be_billed = was_in_doubt || is_gone || error.may_be_applied();
             if self.action == Action::CommitAttempt && error.code() == Some("reservation_settled") {
-                result = match is_committed(calls, self.location.id()).await {
+                result = match has_succeeded(calls, self.location.id()).await {
                     Ok(true) => Ok(()),
                     Ok(false) => result,
                     Err(error) => Err(error),
@@ -215,16 +215,17 @@ impl Drop for Settlement {
     }
 }
 
-/// Reports the usage of a local reservation: at once, or `after` its orphan is released.
+/// Reports the usage of a local reservation: at once, or `after` its orphan is released. Otherwise logs it.
 fn report(calls: &Arc<Calls>, runtime: &Handle, usage: Vec<Usage>, after: Option<Released>) {
     let Some(mut released) = after else {
         usage.into_iter().for_each(|one| one.report(calls, runtime));
         return;
     };
     let shared = Arc::clone(calls);
+    let mut in_doubt = UsageInDoubt(usage);
     calls.spawn_delivery(runtime, async move {
         if released.wait_for(|is_released| *is_released).await.is_ok() {
-            report(&shared, &Handle::current(), usage, None);
+            report(&shared, &Handle::current(), std::mem::take(&mut in_doubt.0), None);
         }
     });
 }

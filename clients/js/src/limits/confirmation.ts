@@ -37,6 +37,8 @@ export async function renewOrReadmit(route: BindingRoute, id: string, signal?: A
     const result = parseResult("check", reply);
     throw new ReservationError(id, "denied", result.reason, result);
   } catch (error) {
+    // No fallback applies to a full quota, because the hold is known to have ended.
+    if (isUndecided(error) && error.status === 507) throw explainFailure(id, error);
     if (!hasCode(error, "not_found") && !hasCode(error, "not_yet_supported")) throw error;
     throw new ReservationError(id, "denied", "it has expired, and the cluster awaits an upgrade", denyForNow());
   }
@@ -53,10 +55,11 @@ export async function extend(
   return parseLifetime(await post(route, `${locate(id)}/extend`, body, signal), sentMs);
 }
 
-/** Returns how a reservation has ended that is known to be settled. */
+/** Returns how a reservation has ended that is known to be settled. A `failed` commit counts as a release. */
 export async function readSettledState(route: BindingRoute, id: string): Promise<"committed" | "released"> {
   const reply = await route.read(locate(id));
-  return expectField<{ state: "committed" | "released" }>("query of a reservation", reply, "state").state;
+  const { state, failed } = expectField<{ state: string; failed?: boolean }>("query of a reservation", reply, "state");
+  return state === "committed" && !failed ? "committed" : "released";
 }
 
 function explainFailure(id: string, error: unknown): unknown {

@@ -7,6 +7,7 @@ import { type Reply, TallykeepError } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
 import { capacityOf, LocalCounts, type LocalHold } from "./local-counts.js";
 import type { Settings } from "../options.js";
+import type { OrphanOutcome } from "./orphans.js";
 import { UsageReports } from "./reports.js";
 import type { BindingRoute } from "../transport/cluster.js";
 
@@ -32,8 +33,8 @@ interface DecideOptions {
   ttlMs?: number | undefined;
   /** Whether the cluster may bill the request although no decision arrived. */
   mayBeBilled?: boolean | undefined;
-  /** A request that may be billed is reported only once this has resolved. */
-  released?: Promise<void> | undefined;
+  /** A request that may be billed is reported only once its orphan is released, and is otherwise logged. */
+  released?: OrphanOutcome | undefined;
   ctx?: WaitUntil | undefined;
 }
 
@@ -107,12 +108,14 @@ export class Fallback {
     const results = byLimit.map((limits) => (limits.length === 0 ? unenforced : combineLimitResults(limits)));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
-    const report = (actual?: Cost, hasFailed = false) => {
+    const report = (actual?: Cost, hasFailed = false, isInDoubt = false) => {
       for (const [index, check] of checks.entries()) {
         const metered = defined[index]?.filter((limit) => limit.metered);
         if (metered?.length === 0) continue;
         const byDefault = mapCost(check.cost ?? 1, (amount) => (hasFailed ? 0 : amount));
-        for (const cost of computeCharges(byDefault, actual, metered)) this.reports?.add(check, cost, nowMs, ctx);
+        for (const cost of computeCharges(byDefault, actual, metered)) {
+          this.reports?.add(check, cost, nowMs, ctx, isInDoubt);
+        }
       }
     };
     const result = { ...summary, ...details, counted: false };
@@ -121,7 +124,7 @@ export class Fallback {
     const settle: LocalHold["settle"] = (cost, atMs, hasFailed) => {
       validateCommit(cost, checks, defined);
       hold.settle(cost, atMs, hasFailed);
-      if (mayBeBilled) void released?.then(() => report(cost, hasFailed));
+      if (mayBeBilled) released?.listen((isReleased) => report(cost, hasFailed, !isReleased));
       else report(cost, hasFailed);
     };
     return { result, hold: { ...hold, settle } };

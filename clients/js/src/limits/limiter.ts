@@ -6,7 +6,7 @@ import type { WaitUntil } from "../env.js";
 import { hasCode, isTemporary, isUndecided, batchItem, type Reply, parseReply } from "../error.js";
 import { Fallback } from "./fallback.js";
 import type { LocalHold } from "./local-counts.js";
-import { logOrphan, Orphans } from "./orphans.js";
+import { abandonOrphan, type OrphanOutcome, Orphans } from "./orphans.js";
 import { Settlements } from "./settlements.js";
 import { Batcher, type BatchItem, type Exchange } from "../transport/batcher.js";
 import { IS_WORKERS } from "../util/platform.js";
@@ -28,8 +28,8 @@ export type Resolve = (result: RateLimitResult, held?: string | LocalHold) => vo
 /** A call that is waiting for its decision. It is rejected only for programming or configuration errors. */
 export class PendingDecision implements BatchItem {
   readonly json: string;
-  /** Set for a reservation that is resent as an orphan. It resolves only if the cluster will not bill the orphan. */
-  released: Promise<void> | undefined;
+  /** Set for a reservation that is resent as an orphan. */
+  released: OrphanOutcome | undefined;
 
   constructor(
     private readonly fallback: Fallback,
@@ -61,7 +61,7 @@ export class PendingDecision implements BatchItem {
     const isLost = hasCode(error, "reservation_expired") && !idempotencyKey;
     if (!isLost && !isUndecided(error)) return this.reject(error);
     const { ttlMs, onExpiry } = this.body;
-    if (isLost && onExpiry === "charge") logOrphan(this, error);
+    if (isLost && onExpiry === "charge") abandonOrphan(this, error);
     // A reservation whose response was lost cannot be committed, so the cluster bills it only on expiry.
     const mayBeBilled = request?.mayBeApplied && (ttlMs === undefined || onExpiry === "charge");
     const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, released: this.released, ctx };

@@ -22,9 +22,26 @@ const BATCHES_MAX = IS_WORKERS ? 10_000 : 100;
 /** How long a batch is resent after its deadline. The rest of its key's lifetime covers a slow node and clock skew. */
 const KEY_LEFT_MS = (KEY_TTL_MARGIN_S - 10) * 1000;
 
+/** Tells whether an orphan was released. Unlike a promise, it calls its listener even during `process.exit`. */
+export class OrphanOutcome {
+  #isReleased: boolean | undefined;
+  #listener: ((isReleased: boolean) => void) | undefined;
+
+  listen(listener: (isReleased: boolean) => void): void {
+    if (this.#isReleased === undefined) this.#listener = listener;
+    else listener(this.#isReleased);
+  }
+
+  resolve(isReleased: boolean): void {
+    if (this.#isReleased !== undefined) return;
+    this.#isReleased = isReleased;
+    this.#listener?.(isReleased);
+  }
+}
+
 interface Batch {
   readonly request: WireRequest;
-  readonly orphans: readonly { call: PendingDecision; onReleased: () => void }[];
+  readonly orphans: readonly PendingDecision[];
   readonly ctx: WaitUntil | undefined;
   /** When resending ends, on the `performance.now()` clock. */
   readonly endMs: number;
@@ -38,20 +55,16 @@ export class Orphans {
     private readonly settlements: Settlements,
   ) {
     this.outbox = new Outbox(route.cluster.settings.timeoutMs, ({ orphans }, error) => {
-      for (const { call } of orphans) logOrphan(call, error);
+      for (const call of orphans) abandonOrphan(call, error);
     });
   }
 
   /** Resends the request of `calls` with its key, to learn the ids of its reservations. Sets each call's `released`. */
   add(request: WireRequest, calls: readonly PendingDecision[], deadlineMs: number): void {
-    const orphans = calls.map((call) => {
-      let onReleased!: () => void;
-      call.released = new Promise((resolve) => (onReleased = resolve));
-      return { call, onReleased };
-    });
+    for (const call of calls) call.released = new OrphanOutcome();
     const ctx = calls.find(({ options }) => options.ctx)?.options.ctx;
     const endMs = Math.min(deadlineMs + KEY_LEFT_MS, performance.now() + RESEND_MS);
-    const batch = { request, orphans, ctx, endMs };
+    const batch = { request, orphans: [...calls], ctx, endMs };
     this.outbox.add(batch, ctx);
     if (IS_WORKERS && ctx === undefined) this.outbox.abandon(batch, "a Worker resends a call only if it has a ctx");
     else if (this.outbox.size > BATCHES_MAX) this.outbox.abandon(batch, "too many reservations are in doubt");
@@ -76,24 +89,25 @@ export class Orphans {
   }
 
   #release({ orphans, ctx }: Batch, reply: Reply): void {
-    for (const [index, { call, onReleased }] of orphans.entries()) {
+    for (const [index, call] of orphans.entries()) {
       const result = batchItem(reply, index);
       const { code, reservation } = result.body as { code?: string; reservation?: string };
       const isCharged = code === "reservation_expired" && call.body.onExpiry === "charge";
       if (isCharged || mayHaveBeenApplied(result.status, code)) {
-        logOrphan(call, replyError("reservation", result));
+        abandonOrphan(call, replyError("reservation", result));
         continue;
       }
       if (reservation !== undefined) {
         const item = { reservation, action: "release" } as const;
         void this.settlements.send({ item, checks: call.checks, isUnawaited: true, mayBeSettled: false }, true, ctx);
       }
-      onReleased();
+      call.released?.resolve(true);
     }
   }
 }
 
-export function logOrphan({ json }: PendingDecision, error: unknown): void {
+export function abandonOrphan({ json, released }: PendingDecision, error: unknown): void {
   const reason = error instanceof Error ? error.message : String(error);
   console.error(`tallykeep: could not release the reservation ${json}, which the cluster may have made: ${reason}`);
+  released?.resolve(false);
 }

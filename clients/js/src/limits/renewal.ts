@@ -1,6 +1,6 @@
 /** Renews a reservation while its scope runs (docs/guide/clients.md, "Reservations"). */
 
-import { isUndecided } from "../error.js";
+import { isUndecided, ReservationError } from "../error.js";
 
 const INTERVAL_MS_MIN = 100;
 const BACKOFF_MS_MAX = 5_000;
@@ -44,8 +44,9 @@ export class Renewal {
       const lifetime = await this.renew(signal);
       if (!signal.aborted) this.schedule(lifetime);
     } catch (error) {
+      const mayRecover = isUndecided(error) || error instanceof ReservationError;
       // A rejection ends only the hold. The commit reports it if the work cannot be billed either.
-      if (signal.aborted || !isUndecided(error)) return;
+      if (signal.aborted || !mayRecover) return;
       this.#setTimer(this.#backoffMs);
       this.#backoffMs = Math.min(2 * this.#backoffMs, BACKOFF_MS_MAX);
     }

@@ -36,9 +36,14 @@ export class UsageReports {
     });
   }
 
-  add({ type, identifier }: Check, cost: Cost, timeMs: number, ctx: WaitUntil | undefined): void {
+  add({ type, identifier }: Check, cost: Cost, timeMs: number, ctx: WaitUntil | undefined, isInDoubt = false): void {
     if (listAmounts(cost).every((amount) => amount === 0)) return;
     const charge = { type, identifier, cost, time: timeMs };
+    if (isInDoubt) {
+      console.error(`tallykeep: gave up a charge, which may be billed already: ${JSON.stringify(charge)}`);
+      console.log(JSON.stringify(charge));
+      return;
+    }
     if (!IS_WORKERS) return this.#sum(charge);
     if (ctx === undefined) return abandon([charge], "a Worker reports usage only if the check has a ctx");
     // In a Worker, one request must not depend on the timers of another.

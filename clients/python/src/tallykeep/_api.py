@@ -270,6 +270,11 @@ def get_reservation(id: str) -> Request[Json]:
     return Request(_locate_reservation(id), _read_object("state", str), method="GET", is_read=True)
 
 
+def has_succeeded(reservation: Json) -> bool:
+    """Returns true if a reservation is committed, unless its commit reported a failure."""
+    return reservation["state"] == "committed" and not reservation.get("failed")
+
+
 def _locate_reservation(id: str) -> str:
     return f"/reservations/{quote(id, safe='')}"
 

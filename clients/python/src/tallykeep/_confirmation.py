@@ -36,7 +36,10 @@ async def renew_or_readmit(session: Session, id: str) -> int:
             raise
     try:
         outcome = await session.execute(_api.confirm(id))
-    except RequestError as error:
+    except (OutageError, RequestError) as error:
+        # No fallback applies to a full quota, because the hold is known to have ended.
+        if error.status == 507:
+            raise _deny_for_now(id, error) from error
         if error.code in ("not_found", "not_yet_supported"):
             raise _deny_for_now(id, "it has expired, and the cluster awaits an upgrade") from error
         if error.code not in INVALID_COST_CODES:
@@ -49,7 +52,7 @@ async def renew_or_readmit(session: Session, id: str) -> int:
 
 async def _explain_settled(session: Session, id: str) -> ReservationError:
     try:
-        state = (await session.execute(_api.get_reservation(id)))["state"]
+        reservation = await session.execute(_api.get_reservation(id))
     except OutageError as error:
         # No fallback applies, because the work could not be billed.
         return _deny_for_now(id, error)
@@ -57,7 +60,9 @@ async def _explain_settled(session: Session, id: str) -> ReservationError:
         if error.code != "unknown_reservation":
             raise
         return _report_unknown(id)
-    return ReservationError(f"the reservation {id} is already {state}", reason=state)
+    if _api.has_succeeded(reservation):
+        return ReservationError(f"the reservation {id} is already committed", reason="committed")
+    return ReservationError(f"the reservation {id} is already released", reason="released")
 
 
 def _report_unknown(id: str) -> ReservationError:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from . import _loop
@@ -36,7 +37,7 @@ class Usage(NamedTuple):
     names: list[str]
     time_ms: int
     after: Future[None] | None
-    """If set, the check is billed only once this is done."""
+    """If set, the check is billed only once this is done, and logged if this is cancelled."""
 
 
 class Held(NamedTuple):
@@ -181,13 +182,12 @@ class Fallback:
                 self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
 
     def _report(self, usage: Usage, cost: Cost) -> None:
-        def charge(_: object = None) -> None:
-            self._reports.charge(usage.check.type, usage.check.identifier, cost, usage.time_ms)
-
+        check = usage.check
+        charge = partial(self._reports.charge, check.type, check.identifier, cost, usage.time_ms)
         if usage.after is None:
             charge()
         else:
-            usage.after.add_done_callback(charge)
+            usage.after.add_done_callback(lambda released: charge(in_doubt=released.cancelled()))
 
     def renew(self, held: Held) -> int:
         """Keeps a local reservation's concurrency slots, and returns the milliseconds left."""

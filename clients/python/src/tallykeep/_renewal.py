@@ -5,7 +5,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from .errors import OutageError, TallykeepError
+from .errors import OutageError, ReservationError, TallykeepError
 
 PAUSE_S_MIN = 0.1
 BACKOFF_S_MAX = 5.0
@@ -66,7 +66,8 @@ class Renewal:
         sent_s = time.monotonic()
         try:
             self.set_expiry(sent_s, await self._send())
-        except OutageError:
+        except (OutageError, ReservationError):
+            # A hold that is denied now may be regained later.
             self._due_s = time.monotonic() + self._backoff_s
             self._backoff_s = min(self._backoff_s * 2, BACKOFF_S_MAX)
             self._schedule(self.loop)

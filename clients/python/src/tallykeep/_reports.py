@@ -34,6 +34,8 @@ ORPHAN_RESEND_S = KEY_TTL_MARGIN_S - 10
 BATCH_MAX = 250
 
 Execute = Callable[..., Awaitable[Any]]
+# An item of `POST /reserve/batch`, and its future from `release_orphans`.
+Orphan = tuple[Json, Future[None]]
 
 
 async def resend(
@@ -70,6 +72,12 @@ def log_orphan(item: Json, reason: object) -> None:
     logger.error(message, to_json(item).decode(), reason)
 
 
+def _abandon_orphans(orphans: list[Orphan], reason: object) -> None:
+    for item, released in orphans:
+        log_orphan(item, reason)
+        released.cancel()
+
+
 async def is_superseded(execute: Execute, settlement: Settlement, outcome: object) -> bool:
     """Returns true if an attempt's commit was rejected because another has billed the job."""
     if not settlement.ends_attempt:
@@ -77,7 +85,7 @@ async def is_superseded(execute: Execute, settlement: Settlement, outcome: objec
     if not isinstance(outcome, RequestError) or outcome.code != "reservation_settled":
         return False
     try:
-        return bool((await execute(_api.get_reservation(settlement.id)))["state"] == "committed")
+        return _api.has_succeeded(await execute(_api.get_reservation(settlement.id)))
     except (RuntimeError, TallykeepError):
         outcome._in_doubt = True
         return False
@@ -104,16 +112,23 @@ class Reports:
         self._sums: dict[object, dict[str, Any]] = {}
         self._settling: dict[str, Settlement] = {}
         # The reservations of each batch that is in doubt, by the serialized request.
-        self._orphans: dict[bytes, list[Json]] = {}
+        self._orphans: dict[bytes, list[Orphan]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_draining = self._is_settling = self._is_closing = False
         self._log = ThrottledLog(logger, "charges that were not reported")
 
-    def charge(self, type: str | None, identifier: str, cost: Cost, time_ms: int) -> None:
-        """Enqueues a cost that the fallback has allowed."""
+    def charge(
+        self, type: str | None, identifier: str, cost: Cost, time_ms: int, *, in_doubt: bool = False
+    ) -> None:
+        """Enqueues a cost that the fallback has allowed, or logs it if it may be billed already."""
         if any(cost.values()) if isinstance(cost, dict) else cost:
             second_ms = time_ms - time_ms % 1000
             charge = {"type": type, "identifier": identifier, "cost": cost, "time": second_ms}
+            if in_doubt:
+                line = to_json(charge).decode()
+                logger.error("could not report %s (it may be billed already)", line)
+                logger.error("%s", line)
+                return
             self.loop = _loop.start()
             self.loop.call_soon_threadsafe(self._add, charge)
 
@@ -140,19 +155,18 @@ class Reports:
         self, request: BatchRequest[Reserved], deadline_s: float
     ) -> list[Future[None]]:
         """Resends a batch of reservations that is in doubt, to learn their ids and release them.
-        Returns a future for each, which completes only if the cluster will not bill it.
+        Returns a future for each, which is cancelled if the cluster may still bill it.
         """
         items = json.loads(request.body)["reservations"]
-        futures = [Future[None]() for _ in items]
+        orphans = [(item, Future[None]()) for item in items]
         if len(self._orphans) >= ORPHAN_BATCHES_MAX:
-            for item in items:
-                log_orphan(item, "too many reservations are in doubt")
+            _abandon_orphans(orphans, "too many reservations are in doubt")
         else:
             self.loop = _loop.start()
-            self._orphans[request.tail] = items
-            work = self._release_orphans(request, deadline_s + ORPHAN_RESEND_S, futures)
+            self._orphans[request.tail] = orphans
+            work = self._release_orphans(request, deadline_s + ORPHAN_RESEND_S)
             self.loop.call_soon_threadsafe(self._spawn, work)
-        return futures
+        return [released for _, released in orphans]
 
     def log_undelivered(self) -> None:
         """Logs the charges and settlements that are still queued when the program exits."""
@@ -163,9 +177,8 @@ class Reports:
             # An attempt may be in flight.
             settlement.in_doubt = True
             log_unsettled(settlement, reason)
-        for items in list(self._orphans.values()):
-            for item in items:
-                log_orphan(item, reason)
+        for orphans in list(self._orphans.values()):
+            _abandon_orphans(orphans, reason)
 
     async def close(self) -> None:
         """Makes a last attempt, and logs what remains. Must run on ``loop`` if that is set."""
@@ -229,9 +242,7 @@ class Reports:
             if isinstance(result, Exception):
                 self._give_up(to_json(charge), result)
 
-    async def _release_orphans(
-        self, request: BatchRequest[Reserved], end_s: float, futures: list[Future[None]]
-    ) -> None:
+    async def _release_orphans(self, request: BatchRequest[Reserved], end_s: float) -> None:
         is_last = False
 
         async def execute(request: Request[Any]) -> Any:
@@ -245,14 +256,13 @@ class Reports:
         try:
             results = await resend(execute, request, time.monotonic(), lambda _: not is_last)
         except (RuntimeError, TallykeepError) as error:
-            for item in self._orphans.pop(request.tail):
-                log_orphan(item, error)
+            _abandon_orphans(self._orphans.pop(request.tail), error)
             return
-        items = self._orphans.pop(request.tail)
-        for item, result, future in zip(items, results, futures, strict=True):
+        orphans = self._orphans.pop(request.tail)
+        for (item, future), result in zip(orphans, results, strict=True):
             has_expired = isinstance(result, RequestError) and result.code == "reservation_expired"
             if _is_in_doubt(result) or (has_expired and item["onExpiry"] == "charge"):
-                log_orphan(item, result)
+                _abandon_orphans([(item, future)], result)
                 continue
             if isinstance(result, tuple) and result[1] is not None:
                 self.settle(_api.settle(result[1], "release"))

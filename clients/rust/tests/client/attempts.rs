@@ -17,7 +17,9 @@ const OUTAGE: (u16, &str) = (503, "no_leader");
 async fn start(fallback: Fallback, replies: Vec<(u16, &'static str)>) -> (FakeNode, Client) {
     let node = FakeNode::start(move |index, _| match replies[index] {
         (200, state) => {
-            let body = json!({"state": state, "expiresInMs": 600_000});
+            let is_failed = state == "failed";
+            let state = if is_failed { "committed" } else { state };
+            let body = json!({"state": state, "failed": is_failed, "expiresInMs": 600_000});
             Reply::Complete(200, String::new(), body.to_string())
         }
         (status, code) => problem(status, code, "retry-after: 3600\r\n"),
@@ -34,6 +36,7 @@ async fn attempt_that_cannot_be_decided_now_is_denied_with_a_retry_time() {
         (Fallback::Deny, vec![EXPIRED, OUTAGE]),
         (Fallback::Allow, vec![EXPIRED, (503, "not_yet_supported")]),
         (Fallback::Allow, vec![EXPIRED, (404, "not_found")]),
+        (Fallback::Allow, vec![EXPIRED, (507, "reservations_full")]),
         (Fallback::Allow, vec![SETTLED, OUTAGE]),
     ] {
         let (_node, client) = start(fallback, replies).await;
@@ -74,7 +77,7 @@ async fn attempt_does_not_begin_with_an_unknown_id() {
 #[tokio::test]
 async fn late_commit_fails_and_is_logged_unless_another_attempt_has_billed_the_job() {
     let unbilled = Unbilled::capture();
-    for (state, is_billed) in [("committed", true), ("released", false)] {
+    for (state, is_billed) in [("committed", true), ("released", false), ("failed", false)] {
         let (_node, client) = start(Fallback::Deny, vec![HELD, SETTLED, (200, state)]).await;
         let id = format!("attempt-{state}");
         let attempt = client.reservation(&id).confirm().await.unwrap();
@@ -82,4 +85,18 @@ async fn late_commit_fails_and_is_logged_unless_another_attempt_has_billed_the_j
         assert!(client.flush().await);
         assert_eq!(unbilled.find(&id).is_empty(), is_billed);
     }
+}
+
+#[tokio::test]
+async fn failed_commit_counts_as_a_release() {
+    let (_node, client) = start(Fallback::Allow, vec![SETTLED, (200, "failed")]).await;
+    assert!(matches!(client.reservation("job").confirm().await, Err(ReservationError::Released)));
+}
+
+#[tokio::test]
+async fn renewal_continues_after_a_denial() {
+    let replies = vec![OUTAGE, EXPIRED, (503, "not_yet_supported"), EXPIRED, HELD];
+    let (node, client) = start(Fallback::Allow, replies).await;
+    let _attempt = client.reservation("job").confirm().await.unwrap();
+    wait_for("the confirmation is repeated", async || node.requests().len() == 5).await;
 }
