@@ -48,18 +48,20 @@ async fn lowering_a_plan_needs_a_confirmation_while_a_customer_has_it() {
     for (changes, parts) in [
         ("1h=9 tokens=99,soft", &["to tokens=99/", "customers: 1", "a new plan"][..]),
         ("1h=9 tokens=soft", &["to tokens=10/"]),
-        ("1h=9 tokens=100", &["denied sooner"]),
-        ("1h=9 tokens=100,soft,overage=5", &["denied sooner"]),
         ("1h=9 tokens=overage=5", &["its allowance and its choice", "to tokens=10/"]),
         ("images=4", &["lose 1h=9", "lose tokens=100", "to tokens=10/", "to images=4/"]),
     ] {
         assert_needs_confirmation(&cluster, &format!("plans put api pro {changes}"), parts).await;
     }
-    let capped = "policy put api 5/1h tokens=10/year,metered,overage=5 images=5/year,metered";
-    assert_needs_confirmation(&cluster, capped, &[r#"in the plan "pro""#]).await;
     cluster.api().delete(1, "/admin/policies/api/plans/pro").await.problem(409, "plan_in_use");
 
-    for changes in ["tokens=200,soft", "tokens=50 --yes", "tokens=50", "tokens=50,soft,overage=5"] {
+    for changes in [
+        "tokens=200,soft",
+        "tokens=200",
+        "tokens=50 --yes",
+        "tokens=50",
+        "tokens=50,soft,overage=5",
+    ] {
         apply_after_dry_run(&cluster, &format!("plans put api pro 1h=1 {changes}")).await;
     }
 }

@@ -124,7 +124,7 @@ async fn cap_is_rejected_and_changes_nothing_until_the_cluster_has_switched() {
     };
     let requests = [
         (Method::PUT, "/admin/policies/api?dryRun=true", json!({"limits": [limit]})),
-        (Method::PUT, "/admin/policies/api?confirm=true", json!({"limits": [limit]})),
+        (Method::PUT, "/admin/policies/api", json!({"limits": [limit]})),
         (Method::PUT, "/admin/policies/api/plans/pro", json!({"limits": changes})),
         (
             Method::POST,

@@ -75,8 +75,7 @@ pub(super) fn list_reasons(
                     reasons.push(format!("The limit {old} would lose its cap."));
                 }
                 if old.metered && is_in_use {
-                    let plans = plan::list(view, record.number)?;
-                    reasons.extend(list_allowance_losses(old, new, &plans, &totals));
+                    reasons.extend(list_allowance_losses(old, new, &totals));
                 }
             }
         }
@@ -93,12 +92,7 @@ pub(super) fn list_reasons(
 }
 
 /// Lists what customers lose if a policy replaces the metered limit `old` with `new`, which has the same name.
-fn list_allowance_losses(
-    old: &Limit,
-    new: Option<&Limit>,
-    plans: &[(String, PlanRecord)],
-    totals: &TypeTotals,
-) -> Vec<String> {
+fn list_allowance_losses(old: &Limit, new: Option<&Limit>, totals: &TypeTotals) -> Vec<String> {
     let Some(new) = new.filter(|new| new.metered) else {
         let mut losses = vec![format!(
             "The allowance {old} is in use and would be removed, which ends its billing. {NEW_PLAN_ADVICE}"
@@ -117,17 +111,7 @@ fn list_allowance_losses(
             "The allowance {old} is in use, and would become {new} with a different period."
         )];
     }
-    if let Some(loss) = describe_lowering(old, new, "in the policy") {
-        return vec![loss];
-    }
-    // A cap that has no effect on a hard policy still applies to its soft plans.
-    let used_plans = plans.iter().filter(|(_, plan)| plan.identifiers > 0);
-    let losses = used_plans.filter_map(|(name, plan)| {
-        let before = apply_plan(old, &plan.limits);
-        let after = apply_plan(new, &plan.limits);
-        describe_lowering(&before, &after, &describe_plan(name, plan))
-    });
-    losses.collect()
+    Vec::from_iter(describe_lowering(old, new, "in the policy"))
 }
 
 /// Lists what the customers of the plan `old` lose if `new` replaces it. `limits` are those of the policy.
@@ -143,10 +127,11 @@ fn list_plan_losses(
             "The identifiers that have this plan would lose {key}={change}. Repeat it to keep it."
         ));
     }
+    let place = format!("in the plan {name:?} (customers: {})", old.identifiers);
     for limit in limits.iter().filter(|limit| limit.metered) {
         let before = apply_plan(limit, &old.limits);
         let after = apply_plan(limit, new);
-        losses.extend(describe_lowering(&before, &after, &describe_plan(name, old)));
+        losses.extend(describe_lowering(&before, &after, &place));
     }
     losses
 }
@@ -182,28 +167,14 @@ pub(super) fn list_cap_losses(before: &LimitChanges, after: &LimitChanges) -> Ve
     losses
 }
 
-/// Describes the change of a metered limit, if `new` includes or admits less than `old`.
+/// Describes the change of a metered limit, if `new` has a lower allowance than `old`.
 fn describe_lowering(old: &Limit, new: &Limit, place: &str) -> Option<String> {
-    let effect = if new.requests < old.requests {
-        "spend their credits or incur overage sooner"
-    } else if compute_usage_max(new) < compute_usage_max(old) {
-        "be denied sooner"
-    } else {
-        return None;
-    };
-    Some(format!(
-        "The allowance {old} would be lowered to {new} {place}. This applies to the current period, so customers could \
-         {effect}. {NEW_PLAN_ADVICE}"
-    ))
-}
-
-/// Returns the most that a metered limit admits in a period without credits.
-fn compute_usage_max(limit: &Limit) -> u64 {
-    if limit.is_enforced() { limit.requests.saturating_add(limit.unused_cap(0)) } else { u64::MAX }
-}
-
-fn describe_plan(name: &str, plan: &PlanRecord) -> String {
-    format!("in the plan {name:?} (customers: {})", plan.identifiers)
+    (new.requests < old.requests).then(|| {
+        format!(
+            "The allowance {old} would be lowered to {new} {place}. This applies to the current period, so customers \
+             could spend their credits or incur overage sooner. {NEW_PLAN_ADVICE}"
+        )
+    })
 }
 
 fn apply_plan(limit: &Limit, plan: &LimitChanges) -> Limit {
