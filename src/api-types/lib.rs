@@ -91,4 +91,7 @@ pub struct Problem {
     /// The request's id, as in `X-Request-Id`. Missing in the items of a batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
+    /// In a retried item of `/reserve/batch`: the id of the reservation that an earlier attempt has made, and that has expired.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expired_reservation: Option<String>,
 }

@@ -157,6 +157,11 @@ pub enum Outcome {
         /// Whether nothing changed, because the grant already existed or was already revoked.
         is_replay: bool,
     },
+    /// A reservation was retried after it had expired. A caller that has lost the first response needs the id to release it.
+    ReservationExpired {
+        /// The reservation's id.
+        id: [u8; 16],
+    },
 }
 
 impl Outcome {

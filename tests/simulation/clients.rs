@@ -204,9 +204,11 @@ async fn execute(
         Outcome::Refunded { requests, .. } => Ok(Response::Refunded(requests)),
         Outcome::Logged { .. } => Ok(Response::Logged),
         Outcome::CheckedAll { reservation: Some(new), .. } => Ok(Response::Reserved(new.id)),
-        // An earlier attempt created the reservation, but it expired before this retry. The client never learns the
-        // reservation's id, so record the outcome as unknown.
-        Outcome::Rejected(Rejection::ReservationExpired) if result.replayed => {
+        // An earlier attempt created the reservation, but it expired before this retry. The client never uses the
+        // reservation, so record the outcome as unknown.
+        Outcome::Rejected(Rejection::ReservationExpired) | Outcome::ReservationExpired { .. }
+            if result.replayed =>
+        {
             Err(Error::unknown_outcome())
         }
         Outcome::Settled(_) => Ok(Response::Committed),

@@ -450,7 +450,8 @@ impl Client {
                 let estimate = Charge { cost, at_ms: decisions[0].now_ms };
                 return Some(Job { customer, reservation: reservation?, estimate });
             }
-            Outcome::Rejected(Rejection::ReservationExpired) => {
+            Outcome::Rejected(Rejection::ReservationExpired)
+            | Outcome::ReservationExpired { .. } => {
                 if on_expiry == OnExpiry::Charge {
                     lock(&self.world.billing).account(customer).undated_cost += cost;
                 }

@@ -70,6 +70,7 @@ fn to_problem(error: &Error, request_id: Option<&RequestId>) -> api::Problem {
         code: error.code.as_str(),
         error: title,
         request_id: request_id.map(|id| id.as_str().to_owned()),
+        expired_reservation: None,
     }
 }
 
@@ -174,6 +175,7 @@ fn raw_response(error: &Error, headers: &str) -> Vec<u8> {
 pub(crate) fn from_outcome(outcome: &Outcome) -> Error {
     match outcome {
         Outcome::Rejected(rejection) => from_rejection(*rejection),
+        Outcome::ReservationExpired { .. } => Code::ReservationExpired.into(),
         _ => Error::internal(format!("unexpected outcome {outcome:?}")),
     }
 }

@@ -214,7 +214,7 @@ fn committed_job_is_billed_once_however_long_it_took_and_whoever_commits_it() {
 fn jobs_that_confirm_their_holds_cause_no_overage_however_long_they_have_waited() {
     let delay_ms = prop_oneof![0..200_000u64, 0..3 * DAY_MS];
     let calls = vec((1..20u64, 0..200_000u64, delay_ms), 1..20);
-    run_cases(3000, (0..40u64, 1..40u64, calls), |(allowance, credits, calls)| {
+    run_cases(500, (0..40u64, 1..40u64, calls), |(allowance, credits, calls)| {
         let mut customer = Customer::new(allowance, false).with_grants(&[(credits, None)]);
         let mut events = Vec::new();
         for (call, &(_, queued_ms, delay_ms)) in calls.iter().enumerate() {

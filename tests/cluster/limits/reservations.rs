@@ -272,6 +272,25 @@ async fn retried_reserve_request_is_rejected_once_its_reservation_was_released_o
 }
 
 #[tokio::test]
+async fn retried_batch_names_its_expired_reservation_so_that_it_can_be_released() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    let mut item = body_with_cost("u", 6);
+    item["ttlMs"] = json!(1);
+    item["onExpiry"] = json!("charge");
+    let body = json!({"reservations": [item]}).to_string();
+    let id = wait_until("a retry names the reservation", async || {
+        let response = api.post_with_key(1, "/reserve/batch", "key", body.clone()).await;
+        let id = results(&response)[0]["expiredReservation"].as_str().map(str::to_owned);
+        id.ok_or_else(|| response.text())
+    })
+    .await;
+    assert_eq!(remaining(api, 1, "u").await, 4);
+    settle(api, 1, &id, "release", json!({})).await;
+    assert_eq!(remaining(api, 1, "u").await, 10);
+}
+
+#[tokio::test]
 async fn delayed_duplicate_of_a_denied_reservation_request_reserves_nothing() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();

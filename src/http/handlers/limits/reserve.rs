@@ -69,6 +69,11 @@ pub(crate) async fn reserve_batch(
     let executed = batch::execute_batch(&api, key, operations.collect()).await?;
     let results = requests.iter_mut().zip(executed).map(|(request, result)| {
         let decided = result.and_then(|OperationResult { outcome, replayed }| {
+            if let Outcome::ReservationExpired { id } = outcome {
+                let mut problem = error::to_item_problem(&error::from_outcome(&outcome));
+                problem.expired_reservation = Some(Uuid::from_bytes(id).to_string());
+                return Ok(ReserveResult::Failed(problem));
+            }
             let (decision, Decision { limit_decision, .. }) = request.describe(outcome)?;
             let status = if limit_decision.allowed { 200 } else { 429 };
             Ok(ReserveResult::Decided { status, limit: limit_decision.limit, decision, replayed })

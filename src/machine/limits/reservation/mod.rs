@@ -41,7 +41,7 @@ use crate::object::{NamespaceId, ObjectId, ObjectRef};
 use crate::outcome::{Decision, NewReservation, Outcome, Rejection, Reservation, ReservationState};
 use crate::records::OPEN_RESERVATIONS;
 use crate::table::{Overlay, Table, View, corrupt, read};
-use crate::{Transaction, keys};
+use crate::{SINCE_0_4, Transaction, keys};
 
 pub(crate) use expiry::{expire_due, next_deadline_ms, next_scan_due_ms, remove_abandoned};
 pub(crate) use settlement::settle;
@@ -263,7 +263,7 @@ fn recompute_decisions(
 }
 
 /// Updates a stored outcome for a retry of its request. If the outcome contains a reservation that is no longer active,
-/// returns a rejection instead.
+/// reports that instead.
 pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> ApplyResult<Outcome> {
     let Outcome::CheckedAll { reservation: Some(new), .. } = &mut outcome else {
         return Ok(outcome);
@@ -275,6 +275,9 @@ pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> ApplyRes
     new.expires_ms = expires_ms;
     match state {
         ReservationState::Active if !record.is_past_expiry(tx) => Ok(outcome),
+        ReservationState::Active | ReservationState::Expired if *tx.version >= SINCE_0_4 => {
+            Ok(Outcome::ReservationExpired { id: new.id })
+        }
         ReservationState::Active | ReservationState::Expired => {
             Err(Rejection::ReservationExpired.into())
         }

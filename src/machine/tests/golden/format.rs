@@ -127,6 +127,7 @@ pub(super) fn format_outcome(outcome: &Outcome) -> String {
         Outcome::CheckRejected { position, rejection } => {
             format!("rejected: {rejection:?}, check {position}")
         }
+        Outcome::ReservationExpired { .. } => "the reservation has expired".to_owned(),
         Outcome::Raised { version } => format!("raised to {version}"),
         Outcome::LegalHoldSet { existed } => {
             format!("set, {}", if *existed { "in place of one" } else { "where there was none" })
