@@ -12,16 +12,17 @@ import { ALLOWED, json, problem, startFakeNode } from "./support/fake.js";
 import { waitFor } from "./support/wait.js";
 
 const CHECK = { identifier: "a", type: "model" };
+const EXPIRED_IDS = { expired: undefined, "expired with id": "old" };
 
-/** Creates a client whose first request gets a 503. The node accepts later items, unless their identifier is `expired`. */
-async function setUp(t, fallback, code = "unknown_outcome") {
+/** Creates a client whose first request gets a 503. The node accepts later items, except those in `EXPIRED_IDS`. */
+async function setUp(t, fallback, code = "unknown_outcome", retryAfter = "600") {
   const lines = captureErrors(t);
   const decide = ({ identifier = "list", ttlMs }) =>
-    identifier === "expired" && ttlMs
-      ? { status: 409, code: "reservation_expired" }
+    identifier in EXPIRED_IDS && ttlMs
+      ? { status: 409, code: "reservation_expired", expiredReservation: EXPIRED_IDS[identifier] }
       : { status: 200, ...ALLOWED, reservation: identifier, state: "any" };
   const { endpoint, requests } = await startFakeNode(t, ({ url }, response, body) => {
-    if (requests.length === 1) return problem(response, 503, code, { "Retry-After": "600" });
+    if (requests.length === 1) return problem(response, 503, code, { "Retry-After": retryAfter });
     json(response, 200, url.includes("/batch") ? { results: Object.values(JSON.parse(body))[0].map(decide) } : ALLOWED);
   });
   return {
@@ -94,4 +95,27 @@ test("an orphan that does not fit into the queue is logged", async (t) => {
   const { client, countLogged } = await setUp(t, "deny");
   await client.reserve(CHECK);
   assert.equal(countLogged(), 1);
+});
+
+for (const [retry, retryAfter] of Object.entries({ foreground: "0", background: "600" })) {
+  test(`a ${retry} retry releases an expired reservation, or logs the cost if its id is unknown`, async (t) => {
+    const { mock } = t.mock.method(console, "log", () => {});
+    const { client, listItems, countLogged } = await setUp(t, "allow", "unknown_outcome", retryAfter);
+    const work = async (identifier, cost) =>
+      (await client.reserve({ ...CHECK, identifier, onExpiry: "charge" })).reservation.commit(cost);
+    await Promise.all([work("expired with id", 1), work("expired", 2)]);
+    await client.close();
+    assert.deepEqual(listItems("settlements"), [{ reservation: "old", action: "release" }]);
+    const billed = listItems("charges").map(({ cost }) => cost);
+    const logged = mock.calls.map((call) => JSON.parse(call.arguments[0]).cost);
+    assert.deepEqual([billed, logged, countLogged()], [[1], [2], 1]);
+  });
+}
+
+test("an expired reservation is not released if it has its caller's key", async (t) => {
+  const { client, listItems } = await setUp(t, "deny", "unknown_outcome", "0");
+  const reserved = client.reserve({ ...CHECK, identifier: "expired with id", idempotencyKey: "own" });
+  await assert.rejects(reserved, { code: "reservation_expired" });
+  await client.close();
+  assert.deepEqual(listItems("settlements"), []);
 });

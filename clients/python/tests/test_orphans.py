@@ -8,9 +8,11 @@ import pytest
 
 from conftest import Nodes
 from support.fake import FakeNode, ReceivedRequest, Reply, grant, list_items
-from tallykeep import AsyncClient, Check, Client, _reports
+from tallykeep import AsyncClient, Check, Client, RequestError, _reports
 from tallykeep_testing.wait import wait_for
 from test_reservations import list_settled
+
+EXPIRED = {"status": 409, "code": "reservation_expired"}
 
 
 @pytest.fixture(autouse=True)
@@ -70,7 +72,7 @@ def test_reservation_is_not_resent_if_it_was_not_applied_or_has_its_callers_key(
 
 
 @pytest.mark.parametrize("on_expiry", ["release", "charge"])
-@pytest.mark.parametrize("result", [None, {"status": 409, "code": "reservation_expired"}])
+@pytest.mark.parametrize("result", [None, EXPIRED])
 def test_work_that_the_fallback_allowed_is_reported_unless_its_orphan_is_charged(
     nodes: Nodes, caplog: pytest.LogCaptureFixture, on_expiry: Any, result: Any
 ) -> None:
@@ -111,3 +113,24 @@ def test_close_during_an_outage_logs_an_orphan_and_the_cost_of_its_work(
     assert count_logged(caplog) == 1
     assert "may be billed already" in caplog.messages[-2]
     assert json.loads(caplog.messages[-1])["cost"] == 700
+
+
+@pytest.mark.parametrize("failures", [[], ["unknown_outcome"]], ids=["foreground", "background"])
+@pytest.mark.parametrize(("fallback", "billed"), [("allow", [700]), ("deny", [])])
+def test_retry_releases_an_expired_reservation(
+    nodes: Nodes, failures: list[str], fallback: Any, billed: list[int]
+) -> None:
+    node = start_node(nodes, *failures, EXPIRED | {"expiredReservation": "old"})
+    with Client([node.endpoint], timeout_s=60, fallback=fallback) as client:
+        _, reservation = client.reserve("a", "llm", cost=800, on_expiry="charge")
+        if reservation is not None:
+            reservation.commit(700)
+    assert list_settled(node) == [("old", "release", None)]
+    assert [one["cost"] for one in list_items(node, "charges")] == billed
+
+
+def test_expired_reservation_is_not_released_if_it_has_its_callers_key(nodes: Nodes) -> None:
+    node = start_node(nodes, EXPIRED | {"expiredReservation": "old"})
+    with Client([node.endpoint], timeout_s=60) as client, pytest.raises(RequestError):
+        client.reserve("a", "llm", idempotency_key="own")
+    assert list_settled(node) == []

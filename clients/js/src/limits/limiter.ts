@@ -6,7 +6,7 @@ import type { WaitUntil } from "../env.js";
 import { hasCode, isTemporary, isUndecided, batchItem, type Reply, parseReply } from "../error.js";
 import { Fallback } from "./fallback.js";
 import type { LocalHold } from "./local-counts.js";
-import { abandonOrphan, type OrphanOutcome, Orphans } from "./orphans.js";
+import { type OrphanOutcome, Orphans } from "./orphans.js";
 import { Settlements } from "./settlements.js";
 import { Batcher, type BatchItem, type Exchange } from "../transport/batcher.js";
 import { IS_WORKERS } from "../util/platform.js";
@@ -28,7 +28,7 @@ export type Resolve = (result: RateLimitResult, held?: string | LocalHold) => vo
 /** A call that is waiting for its decision. It is rejected only for programming or configuration errors. */
 export class PendingDecision implements BatchItem {
   readonly json: string;
-  /** Set for a reservation that is resent as an orphan. */
+  /** Set for a reservation that has left an orphan. */
   released: OrphanOutcome | undefined;
 
   constructor(
@@ -55,15 +55,13 @@ export class PendingDecision implements BatchItem {
   }
 
   onError(error: unknown, request?: WireRequest): void {
-    const { ctx, idempotencyKey } = this.options;
-    // The first response was lost, and its reservation ended before the retry. A caller that repeats its own key may
-    // have used that reservation, and must not get a second one.
-    const isLost = hasCode(error, "reservation_expired") && !idempotencyKey;
+    const isOrphaned = this.released !== undefined;
+    const isLost = isOrphaned && hasCode(error, "reservation_expired");
     if (!isLost && !isUndecided(error)) return this.reject(error);
+    const { ctx } = this.options;
     const { ttlMs, onExpiry } = this.body;
-    if (isLost && onExpiry === "charge") abandonOrphan(this, error);
     // A reservation whose response was lost cannot be committed, so the cluster bills it only on expiry.
-    const mayBeBilled = request?.mayBeApplied && (ttlMs === undefined || onExpiry === "charge");
+    const mayBeBilled = (isOrphaned || request?.mayBeApplied) && (ttlMs === undefined || onExpiry === "charge");
     const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, released: this.released, ctx };
     const { result, hold } = this.fallback.decide(this.checks, error, options);
     this.resolve(result, hold);
@@ -132,14 +130,20 @@ export class Limiter {
   };
 
   readonly #exchangeReservations: Exchange<PendingDecision> = async (send, batch, request, deadlineMs) => {
+    // A caller may repeat its own key to get the reservation, and may already have used it.
+    if (deadlineMs === undefined) return this.#exchange(send, batch);
     let isDecided = false;
     try {
       const reply = await this.#exchange(send, batch);
       isDecided = !isTemporary(reply.status, Object(reply.body).code);
+      for (const [index, call] of batch.entries()) {
+        const result = batchItem(reply, index);
+        // The first response was lost, and its reservation ended before the retry.
+        if (Object(result.body).code === "reservation_expired") this.#orphans.release(call, result, call.options.ctx);
+      }
       return reply;
     } finally {
-      // A caller may repeat its own key to get the reservation, which must then still be open.
-      if (!isDecided && request.mayBeApplied && deadlineMs !== undefined) this.#orphans.add(request, batch, deadlineMs);
+      if (!isDecided && request.mayBeApplied) this.#orphans.add(request, batch, deadlineMs);
     }
   };
 

@@ -79,7 +79,7 @@ export class Orphans {
       const reply = parseReply(await this.route.cluster.sendNow(batch.request, deadlineMs));
       expectField("reservation", reply, "results");
       this.outbox.acknowledgedMs = performance.now();
-      this.#release(batch, reply);
+      batch.orphans.forEach((call, index) => this.release(call, batchItem(reply, index), batch.ctx));
       this.outbox.delete(batch);
     } catch (error) {
       if (isUndecided(error) && performance.now() < batch.endMs) return false;
@@ -88,25 +88,24 @@ export class Orphans {
     return true;
   }
 
-  #release({ orphans, ctx }: Batch, reply: Reply): void {
-    for (const [index, call] of orphans.entries()) {
-      const result = batchItem(reply, index);
-      const { code, reservation } = result.body as { code?: string; reservation?: string };
-      const isCharged = code === "reservation_expired" && call.body.onExpiry === "charge";
-      if (isCharged || mayHaveBeenApplied(result.status, code)) {
-        abandonOrphan(call, replyError("reservation", result));
-        continue;
-      }
-      if (reservation !== undefined) {
-        const item = { reservation, action: "release" } as const;
-        void this.settlements.send({ item, checks: call.checks, isUnawaited: true, mayBeSettled: false }, true, ctx);
-      }
-      call.released?.resolve(true);
+  /** Releases the reservation that the result of a retried call names, and resolves the call's `released`. */
+  release(call: PendingDecision, result: Reply, ctx: WaitUntil | undefined): void {
+    call.released ??= new OrphanOutcome();
+    const body = result.body as { code?: string; reservation?: string; expiredReservation?: string };
+    const reservation = body.reservation ?? body.expiredReservation;
+    // SINCE_0_4: an older cluster does not name an expired reservation.
+    const isCharged = body.code === "reservation_expired" && call.body.onExpiry === "charge";
+    if (reservation !== undefined) {
+      const item = { reservation, action: "release" } as const;
+      void this.settlements.send({ item, checks: call.checks, isUnawaited: true, mayBeSettled: false }, true, ctx);
+    } else if (isCharged || mayHaveBeenApplied(result.status, body.code)) {
+      return abandonOrphan(call, replyError("reservation", result));
     }
+    call.released.resolve(true);
   }
 }
 
-export function abandonOrphan({ json, released }: PendingDecision, error: unknown): void {
+function abandonOrphan({ json, released }: PendingDecision, error: unknown): void {
   const reason = error instanceof Error ? error.message : String(error);
   console.error(`tallykeep: could not release the reservation ${json}, which the cluster may have made: ${reason}`);
   released?.resolve(false);

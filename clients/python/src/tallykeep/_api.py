@@ -471,7 +471,9 @@ def _item_error(response: Response, item: Mapping[str, Any]) -> TallykeepError:
     status = item.get("status")
     if not isinstance(status, int) or status < 400 or "code" not in item:
         return _protocol_error(response, "contains an invalid result")
-    return _problem_error(response, status, item)
+    error = _problem_error(response, status, item)
+    error._expired_reservation = item.get("expiredReservation")
+    return error
 
 
 def _problem_error(response: Response, status: int, problem: Mapping[str, Any]) -> TallykeepError:

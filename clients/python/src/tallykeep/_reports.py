@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from itertools import islice
-from typing import Any
+from typing import Any, TypeGuard
 from weakref import WeakSet
 
 from . import _api, _loop
@@ -66,15 +66,15 @@ def log_unsettled(settlement: Settlement, reason: object) -> None:
     logger.error("%s", item)
 
 
-def log_orphan(item: Json, reason: object) -> None:
-    """Logs a reservation that the cluster may have made, and whose id never arrived."""
-    message = "could not release the reservation %s, which the cluster may have made: %s"
-    logger.error(message, to_json(item).decode(), reason)
+def has_expired(result: object) -> TypeGuard[RequestError]:
+    """Returns true if a response was lost, and its reservation ended before the retry."""
+    return isinstance(result, RequestError) and result.code == "reservation_expired"
 
 
 def _abandon_orphans(orphans: list[Orphan], reason: object) -> None:
+    message = "could not release the reservation %s, which the cluster may have made: %s"
     for item, released in orphans:
-        log_orphan(item, reason)
+        logger.error(message, to_json(item).decode(), reason)
         released.cancel()
 
 
@@ -168,6 +168,21 @@ class Reports:
             self.loop.call_soon_threadsafe(self._spawn, work)
         return [released for _, released in orphans]
 
+    def release_orphan(self, orphan: Orphan, result: Reserved | Exception) -> None:
+        """Releases the reservation that the result of a retry names, and ends its future."""
+        item, released = orphan
+        id = result[1] if isinstance(result, tuple) else None
+        if has_expired(result):
+            id = result._expired_reservation
+        # SINCE_0_4: an older cluster does not name an expired reservation.
+        is_charged = has_expired(result) and item["onExpiry"] == "charge"
+        if id is not None:
+            self.settle(_api.settle(id, "release"))
+        elif is_charged or _is_in_doubt(result):
+            _abandon_orphans([orphan], result)
+            return
+        released.set_result(None)
+
     def log_undelivered(self) -> None:
         """Logs the charges and settlements that are still queued when the program exits."""
         reason = "the program exited before the cluster responded"
@@ -259,14 +274,8 @@ class Reports:
             _abandon_orphans(self._orphans.pop(request.tail), error)
             return
         orphans = self._orphans.pop(request.tail)
-        for (item, future), result in zip(orphans, results, strict=True):
-            has_expired = isinstance(result, RequestError) and result.code == "reservation_expired"
-            if _is_in_doubt(result) or (has_expired and item["onExpiry"] == "charge"):
-                _abandon_orphans([(item, future)], result)
-                continue
-            if isinstance(result, tuple) and result[1] is not None:
-                self.settle(_api.settle(result[1], "release"))
-            future.set_result(None)
+        for orphan, result in zip(orphans, results, strict=True):
+            self.release_orphan(orphan, result)
 
     def _start_settling(self) -> None:
         if not self._is_settling:

@@ -19,7 +19,7 @@ from ._checks import ValidCheck, unknown_limits
 from ._fallback import Fallback, Held, deny
 from ._http import Response
 from ._nodes import Nodes
-from ._reports import Reports, is_superseded, log_orphan
+from ._reports import Reports, has_expired, is_superseded
 from ._settings import Settings, validate_wait
 from .errors import OutageError, RequestError, TallykeepError
 from .results import Decision
@@ -41,6 +41,12 @@ class _OrphanError(OutageError):
     """A reservation got no decision. If the cluster has made it, it is released later."""
 
     released: Future[None]
+
+
+def _build_orphan_error(cause: object, released: Future[None]) -> _OrphanError:
+    error = _OrphanError(str(cause))
+    error.released = released
+    return error
 
 
 class _LoopState:
@@ -178,11 +184,6 @@ class Session:
             request = _api.check_atomically(self.fallback.cache_policies, atomic, key)
             return await self._decide(request, None), None
         except TallykeepError as error:
-            if key is not None and error.code == "reservation_expired":
-                # The caller may have used that reservation, and must not get a second one.
-                raise
-            if error.code == "reservation_expired" and atomic.on_expiry == "charge":
-                log_orphan(json.loads(atomic.json), error)
             return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
 
     async def settle(self, settlement: Settlement) -> None:
@@ -267,17 +268,24 @@ class Session:
         self, request: BatchRequest[Reserved], deadline_s: float | None
     ) -> Sequence[Reserved | Exception]:
         """Like :meth:`_decide`, but releases what a batch without a decision may have reserved."""
+        # Only a request with the caller's key has no deadline. The caller may repeat that key to
+        # get the reservation, and may already have used it.
+        if deadline_s is None:
+            return await self._decide(request, None)
         try:
-            return await self._decide(request, deadline_s)
+            results = await self._decide(request, deadline_s)
         except OutageError as error:
-            # Only a request with the caller's key has no deadline. The caller may repeat that key.
-            if deadline_s is None or not request.in_doubt:
+            if not request.in_doubt:
                 raise
-            errors = []
-            for released in self.reports.release_orphans(request, deadline_s):
-                errors.append(_OrphanError(str(error)))
-                errors[-1].released = released
-            return errors
+            futures = self.reports.release_orphans(request, deadline_s)
+            return [_build_orphan_error(error, released) for released in futures]
+        expired = [index for index, result in enumerate(results) if has_expired(result)]
+        items = json.loads(request.body)["reservations"] if expired else []
+        for index in expired:
+            released = Future[None]()
+            self.reports.release_orphan((items[index], released), results[index])
+            results[index] = _build_orphan_error(results[index], released)
+        return results
 
     def _to_decision(self, check: ValidCheck, outcome: Decision | Exception) -> Decision:
         if isinstance(outcome, Decision):
@@ -300,11 +308,9 @@ class Session:
             # Unless the orphan is released, its expiry may bill the work.
             after = error.released if on_expiry == "charge" else None
             return self.fallback.decide(checks, ttl_ms, error, report=True, report_after=after)
-        # The first response was lost, and its reservation ended before the retry.
-        is_lost = isinstance(error, RequestError) and error.code == "reservation_expired"
-        if isinstance(error, TallykeepError) and (is_lost or isinstance(error, OutageError)):
+        if isinstance(error, OutageError):
             # If the cluster has made a reservation that expires unbilled, only the report counts.
-            report = on_expiry == "release" or not (is_lost or error._in_doubt)
+            report = on_expiry == "release" or not error._in_doubt
             return self.fallback.decide(checks, ttl_ms, error, report=report)
         if isinstance(error, RequestError) and error.code in INVALID_COST_CODES:
             if error.code == "unknown_limit":

@@ -26,6 +26,8 @@ class TallykeepError(Exception):
 
     # Internal: whether the cluster may have applied an attempt of the call.
     _in_doubt = False
+    # Internal: the id of the reservation that an earlier attempt has made, if it has expired.
+    _expired_reservation: str | None = None
 
     def __init__(
         self,
