@@ -176,6 +176,10 @@ impl Calls {
         let reveals_key =
             self.local.fallback == Fallback::Fail && items.len() == 1 && !callers[0].is_closed();
         let outcomes = match response.and_then(|it| batch::split(self, kind, &it, items.len())) {
+            Ok(outcomes) if kind == Kind::Reservations => {
+                let pairs = items.iter().zip(outcomes);
+                pairs.map(|(item, outcome)| orphan::release_expired(self, item, outcome)).collect()
+            }
             Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
             Err(error) if kind == Kind::Reservations && error.may_be_applied() && !reveals_key => {
                 let error = error.without_key();

@@ -23,7 +23,7 @@ use crate::export::{Export, Format};
 use crate::fallback::Fallback;
 use crate::filter::{Filter, Query};
 use crate::limiter::{Cost, Decision, Refund};
-use crate::orphan::Orphan;
+use crate::orphan::has_expired;
 use crate::request::{Request, json};
 use crate::reservation::{Location, Reservation, Reserved};
 use crate::response::Response;
@@ -264,10 +264,9 @@ impl Client {
         if let Err(error) = group.checks.iter().try_for_each(|one| one.cost.validate_names()) {
             return deny_name(error);
         }
-        // A reservation can expire before its retry arrives, if the first response was lost. However, a caller that
-        // repeats its own key may have used that reservation, and must not get a second one.
-        let is_lost =
-            |error: &Error| error.code() == Some("reservation_expired") && self.key.is_none();
+        // A caller that repeats its own key has left no orphan. It may have used that reservation, and must not get a
+        // second one.
+        let is_lost = |error: &Error| has_expired(error) && error.released().is_some();
         match self.decide_remotely(group).await {
             Err(error) if error.code() == Some("cost_exceeds_limit") => deny(error),
             Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
@@ -275,14 +274,10 @@ impl Client {
                 // The cluster may have billed a check. It bills a reservation whose response was lost only on expiry.
                 let on_expiry = group.expiry.map(|(_, on_expiry)| on_expiry);
                 let is_charged = on_expiry == Some(OnExpiry::Charge);
-                if is_charged && is_lost(&error) {
-                    // Its id is unknown, so it can only be logged.
-                    drop(Orphan::new(&group.to_json(), error.clone()));
-                }
                 let bill_after = error.released().filter(|_| is_charged).cloned();
                 let is_unbilled = on_expiry == Some(OnExpiry::Release)
                     || bill_after.is_some()
-                    || !(error.may_be_applied() || is_lost(&error));
+                    || !error.may_be_applied();
                 let (decision, key) = local.decide(group, error)?;
                 let billed = if is_unbilled && decision.allowed { group.checks } else { &[] };
                 let bills = billed.iter().filter_map(|check| local.find_bill(check));

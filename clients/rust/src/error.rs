@@ -51,7 +51,7 @@ pub struct Error {
     node_errors: Arc<[String]>,
     /// The call's `Idempotency-Key`.
     key: Option<Arc<str>>,
-    /// Set for a reservation that is resent as an orphan.
+    /// Set for a reservation that has left an orphan.
     released: Option<Box<Released>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }

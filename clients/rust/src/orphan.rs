@@ -8,10 +8,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::api::Kind;
-use crate::batch;
+use crate::batch::{self, Outcome};
 use crate::calls::{Calls, RESEND_PAUSE};
 use crate::error::{Error, Result};
 use crate::request::Request;
+use crate::reservation::{Location, Reservation};
 use crate::settlement::SETTLEMENT_TARGET;
 use crate::transport::Transport;
 
@@ -42,12 +43,18 @@ impl Orphan {
         self.error.clone().with_released(self.released.subscribe())
     }
 
-    /// Notes the cluster's result for the orphan's item.
-    fn resolve(mut self, result: Result<()>) {
+    /// Releases the reservation that the outcome of a retry names. Dropping a reservation releases it.
+    fn resolve(mut self, calls: &Arc<Calls>, outcome: Outcome) {
+        let body: Value = outcome.response.parse_body().unwrap_or_default();
+        let expired = body["expiredReservation"].as_str();
+        if let Some(id) = expired {
+            drop(Reservation::new(calls, Location::Cluster(id.to_owned())));
+        }
+        // SINCE_0_4: an older cluster does not name an expired reservation.
         let is_charged = |error: &Error| {
-            error.code() == Some("reservation_expired") && self.item["onExpiry"] == "charge"
+            has_expired(error) && expired.is_none() && self.item["onExpiry"] == "charge"
         };
-        match result {
+        match outcome.response.error_for_status() {
             Err(error) if error.may_be_applied() || is_charged(&error) => self.error = error,
             _ => self.released.send_modify(|is_released| *is_released = true),
         }
@@ -61,6 +68,26 @@ impl Drop for Orphan {
             log::error!(target: SETTLEMENT_TARGET, "{line}");
         }
     }
+}
+
+/// Returns true if a response was lost, and its reservation ended before the retry.
+pub(crate) fn has_expired(error: &Error) -> bool {
+    error.code() == Some("reservation_expired")
+}
+
+/// Returns the outcome of `item`, unless its reservation has expired. That one is released as an orphan.
+pub(crate) fn release_expired(
+    calls: &Arc<Calls>,
+    item: &[u8],
+    outcome: Outcome,
+) -> Result<Outcome> {
+    let Some(error) = outcome.response.error_for_status().err().filter(has_expired) else {
+        return Ok(outcome);
+    };
+    let orphan = Orphan::new(item, error);
+    let error = orphan.to_error();
+    orphan.resolve(calls, outcome);
+    Err(error)
 }
 
 /// Resends the `request` of `orphans` with its key and its token, to learn their ids, and releases them.
@@ -77,8 +104,7 @@ pub(crate) async fn release(
     let response = calls.resend(transport, &request, Some(end)).await;
     let outcomes =
         response.and_then(|it| batch::split(&calls, Kind::Reservations, &it, orphans.len()));
-    // Dropping an outcome releases its reservation.
     for (orphan, outcome) in orphans.into_iter().zip(outcomes.unwrap_or_default()) {
-        orphan.resolve(outcome.response.error_for_status());
+        orphan.resolve(&calls, outcome);
     }
 }

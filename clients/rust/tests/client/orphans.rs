@@ -103,3 +103,31 @@ async fn orphan_and_the_cost_of_its_work_are_logged_when_its_key_ends() {
     assert_eq!((&lines[1]["mayBeBilled"], &lines[2]["cost"]), (&json!(true), &json!(700)));
     assert_eq!(node.requests().len(), 1);
 }
+
+#[tokio::test]
+async fn retry_releases_an_expired_reservation_unless_it_has_its_callers_key() {
+    let (foreground, background) = ("", "retry-after: 3600\r\n");
+    for headers in [foreground, background] {
+        let node = FakeNode::start(move |index, request| {
+            let expired =
+                json!({"status": 409, "code": "reservation_expired", "expiredReservation": "old"});
+            let body = match request.path.as_str() {
+                _ if index == 1 => return problem(503, "unknown_outcome", headers),
+                "/reserve/batch" => json!({"results": [expired]}).to_string(),
+                _ => accept(request),
+            };
+            Reply::Complete(200, String::new(), body)
+        })
+        .await;
+        let builder = Client::builder([&node.endpoint]).timeout(LONG);
+        let client = builder.fallback(Fallback::Allow).build().unwrap();
+        let keyed = client.with_idempotency_key("own").unwrap();
+        keyed.reserve(Check::new("a", "t"), LONG, OnExpiry::Charge).await.unwrap_err();
+        let reserved = client.reserve(Check::new("a", "t"), LONG, OnExpiry::Charge).await;
+        reserved.unwrap().reservation.unwrap().commit(Cost::All(700)).await.unwrap();
+        assert_eq!(read_settlements(&node, &client).await, [release("old")]);
+        let reports = node.requests().into_iter().filter(|one| one.path == "/charge/batch");
+        let charges = reports.flat_map(|one| one.items("charges"));
+        assert_eq!(charges.map(|one| one["cost"].as_u64().unwrap()).sum::<u64>(), 700);
+    }
+}
