@@ -28,7 +28,7 @@ export class TallykeepError extends Error {
   readonly status: number | undefined;
   /**
    * The stable error code from the last response's problem details (RFC 9457), such as `no_leader` or `overloaded`. The
-   * client itself sets `too_many_calls` if its queue was full and the call was not sent, `not_tallykeep` if the
+   * client itself sets `too_many_calls` if the call never left its queue, `not_tallykeep` if the
    * endpoint does not speak HTTP or its certificate is not trusted, and `local_reservation` for a commit by the id
    * `local`.
    */

@@ -70,11 +70,11 @@ test("unbatched requests are queued while 64 are in flight, and can be aborted i
     held.length < 64 ? held.push(response) : json(response, 200, { refunded: 1 }),
   );
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  const refunds = times(70, () => client.refund({ identifier: "a", type: "api", amount: 1 }));
+  const stub = durableObjects({ client }).RATE_LIMITER.getByName("a");
+  const refund = (signal) => stub.fetch("https://any/refund", { method: "POST", signal });
+  const refunds = times(70, () => refund());
   const abort = new AbortController();
-  const aborted = durableObjects({ client })
-    .RATE_LIMITER.getByName("a")
-    .fetch("https://any/aborted", { signal: abort.signal });
+  const aborted = refund(abort.signal);
   await waitFor("64 are in flight", () => held.length === 64);
   abort.abort(new RangeError("mine"));
   await assert.rejects(aborted, { name: "RangeError", message: "mine" });

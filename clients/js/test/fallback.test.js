@@ -90,16 +90,18 @@ test("the cluster still decides checks of other identifiers after one identifier
   assert.deepEqual(await client.check({ identifier: "old", type: "api", limits: LIMIT }), COUNTED);
 });
 
-test("checks are counted locally once 100 batches are queued", async (t) => {
+test("once 100 batches of a flood are queued, its checks are denied, and the cluster still decides others", async (t) => {
   captureErrors(t);
   const node = await startCheckNode(t, () => ({ ...ALLOWED, allowed: false }));
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 120_000 });
   const results = await Promise.all(
-    times(100_005, () => client.check({ identifier: "a", type: "api", limits: LIMIT })),
+    times(104_003, (index) =>
+      client.check({ identifier: index < 104_002 ? "a" : "visitor", type: "api", limits: LIMIT }),
+    ),
   );
   assert.deepEqual(
     results.filter(({ counted }) => counted === false).map(({ allowed }) => allowed),
-    [true, true, false, false, false],
+    [false, false],
   );
 });
 

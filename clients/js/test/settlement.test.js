@@ -87,11 +87,11 @@ test("a flood of checks neither drops nor delays the commit of a reservation", a
   // Long limit names make each check larger, so fewer calls are needed to fill the queue.
   const limits = times(8, (index) => ({ requests: 1, windowMs: 1_000, name: `${index}`.repeat(64) }));
   const check = { identifier: "a".repeat(512), type: "t".repeat(512), limits };
-  const flood = times(20_000, () => client.check(check));
+  const flood = times(24_000, () => client.check(check));
   const committed = client.reservation("a").commit(7);
   assert.equal((await flood.at(-1)).counted, false);
   await committed;
-  assert.ok(batches.length <= 5);
+  assert.ok(batches.length <= 9, "the flood has four batches in flight in each of two lanes");
   unblock();
   await Promise.all(flood);
 });

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import signal
@@ -51,9 +52,11 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
     """Returns a factory for fake nodes.
 
     It also raises the delay after which the client resends a slow request to another node. Tests
-    count requests, and on a busy machine such hedged requests would change the counts.
+    count requests, and on a busy machine such hedged requests would change the counts. For the
+    same reason, the nodes count as near, whatever their latency.
     """
     monkeypatch.setattr(_nodes, "HEDGE_S", 30)
+    monkeypatch.setattr(_nodes, "NEAR_S", math.inf)
     with ExitStack() as stack:
 
         def make(

@@ -203,7 +203,7 @@ def test_timeout_before_sending_is_not_treated_as_an_outage(
 
     async def run() -> None:
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
-            async with client._session._loop_state().slots[False]:
+            async with client._session._loop_state().slots["POST", "check", False, 0]:
                 with monkeypatch.context() as patch:
                     patch.setattr(time, "monotonic", lambda: -60.0)
                     late = asyncio.create_task(client.check("a", **LIMIT, idempotency_key=key))

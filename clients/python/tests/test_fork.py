@@ -28,6 +28,7 @@ from tallykeep import AsyncClient, AuditLog, Client, _nodes
 # The client resends a slow request to another node after HEDGE_S. Raise that delay, so that a busy
 # machine does not change the request counts that the tests assert.
 _nodes.HEDGE_S = 30
+_nodes.NEAR_S = float("inf")
 
 def fork_child(work):
     "Runs `work` in a child, and returns its pid. A hung child prints its stack and exits."

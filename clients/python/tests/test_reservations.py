@@ -285,7 +285,7 @@ def test_reservation_granted_just_as_its_task_is_cancelled_is_released(
 
     async def main() -> None:
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
-            batches = client._session._loop_state().reservations
+            batches = client._session._loop_state().reservations[0]
             send = batches._send
 
             async def send_then_cancel(*arguments: Any) -> Any:

@@ -90,7 +90,7 @@ def test_cancellation_stops_a_reserve_call_that_waits_for_capacity(nodes: Nodes)
     async def main() -> None:
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
             task = asyncio.create_task(client.reserve("a", "t", wait_s=math.inf))
-            batches = client._session._loop_state().reservations
+            batches = client._session._loop_state().reservations[0]
             await asyncio.to_thread(
                 wait_for, "a denial", lambda: node.requests and batches.is_idle()
             )

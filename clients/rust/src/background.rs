@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::api::Kind;
+use crate::backlog::Lane;
 use crate::calls::Calls;
 use crate::report::USAGE_TARGET;
 use crate::{Response, Result};
@@ -16,7 +17,7 @@ type Parse<T> = fn(&Response) -> Result<T>;
 impl PendingItem {
     /// Sends the item, and returns its result once it is acknowledged.
     pub(crate) async fn send<T>(mut self, calls: Arc<Calls>, parse: Parse<T>) -> Option<T> {
-        let outcome = calls.send_batched(self.0, self.1.clone()?).await;
+        let outcome = calls.send_batched(self.0, Lane::Ordinary, self.1.clone()?).await;
         let result = outcome.and_then(|outcome| parse(&outcome.response));
         let result = result.inspect_err(|error| log::warn!("delivery failed: {error}")).ok()?;
         self.1 = None;

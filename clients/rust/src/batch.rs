@@ -20,6 +20,7 @@ const ITEMS_MAX: usize = 1_000;
 /// A node accepts bodies of 1 MiB. The rest is for the JSON around the items.
 const BYTES_MAX: usize = (1 << 20) - 2 * ITEMS_MAX;
 const IN_FLIGHT_MAX: usize = 4;
+pub(crate) const ITEMS_IN_FLIGHT_MAX: usize = IN_FLIGHT_MAX * ITEMS_MAX;
 const WAITING_MAX: usize = 100;
 
 pub(crate) struct Outcome {

@@ -7,7 +7,9 @@ use reqwest::{ClientBuilder, Url, redirect};
 use tokio::sync::Semaphore;
 
 use crate::api::Api;
-use crate::calls::Calls;
+use crate::backlog::Backlog;
+use crate::batch::ITEMS_IN_FLIGHT_MAX;
+use crate::calls::{Calls, SINGLES_MAX};
 use crate::client::Client;
 use crate::connection_string::ConnectionString;
 use crate::error::{Error, Result, require};
@@ -169,6 +171,8 @@ impl Builder {
             key_margin: self.key_margin,
             token: Mutex::new(token),
             new_http: Box::new(new_http),
+            batched: Backlog::new(ITEMS_IN_FLIGHT_MAX),
+            unbatched: Backlog::new(SINGLES_MAX),
             outage: Mutex::default(),
             reports: Default::default(),
             deliveries: Default::default(),

@@ -1,14 +1,17 @@
 //! Sends calls: singly, in batches, or as probes in the background.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use reqwest::Method;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::api::{Api, Kind};
+use crate::backlog::{Backlog, Lane};
 use crate::batch::{self, Batch, Outcome, Queue};
 use crate::check::Check;
 use crate::error::{Error, Result, require};
@@ -22,11 +25,17 @@ use crate::request::{Request, json};
 use crate::response::Response;
 use crate::transport::Transport;
 
-/// Maximum number of unbatched requests in flight. Each needs its own connection.
-const SINGLES_MAX: usize = 64;
+/// Maximum number of unbatched requests in flight, for each [`SingleKind`]. Each needs its own connection.
+pub(crate) const SINGLES_MAX: usize = 64;
+/// A queued request is not sent in its last second, or in the last fifth of a shorter timeout. Otherwise, all requests
+/// of a long queue would time out in flight, and lose their connections.
+const LEFT_MIN: Duration = Duration::from_secs(1);
 /// How long [`Kind::BackgroundEntries`] and [`Kind::Reports`] are resent.
 const RESEND_TIME: Duration = Duration::from_secs(300);
 pub(crate) const RESEND_PAUSE: Duration = Duration::from_secs(1);
+
+/// The method, the first path segment and the lane of an unbatched request.
+type SingleKind = (Method, String, Lane);
 
 /// The state that all clones of a client share.
 pub(crate) struct Calls {
@@ -46,6 +55,8 @@ pub(crate) struct Calls {
     pub(crate) key_margin: Duration,
     pub(crate) token: Mutex<Option<Arc<str>>>,
     pub(crate) new_http: Box<dyn Fn() -> Result<reqwest::Client> + Send + Sync>,
+    pub(crate) batched: Backlog,
+    pub(crate) unbatched: Backlog,
     pub(crate) outage: Mutex<Outage>,
     pub(crate) sessions: Mutex<Vec<Arc<Session>>>,
     /// The id of the process that created the client.
@@ -59,9 +70,19 @@ pub(crate) struct Session {
     /// A task that ends only with the runtime.
     sentinel: AbortHandle,
     http: reqwest::Client,
-    singles: Semaphore,
-    /// One queue for each [`Kind`].
-    queues: [Mutex<Queue>; Kind::Reports as usize + 1],
+    /// Each kind has its own slots, so that a flood delays no other calls.
+    singles: Mutex<HashMap<SingleKind, Arc<Semaphore>>>,
+    /// One queue for each [`Kind`] and [`Lane`].
+    queues: [[Mutex<Queue>; Lane::AllIdentifiers as usize + 1]; Kind::Reports as usize + 1],
+}
+
+impl Session {
+    fn find_slots(&self, request: &Request) -> Arc<Semaphore> {
+        let route = request.path.split(['/', '?']).nth(1).unwrap_or_default();
+        let kind = (request.method.clone(), route.to_owned(), request.lane);
+        let create = || Arc::new(Semaphore::new(SINGLES_MAX));
+        Arc::clone(lock(&self.singles).entry(kind).or_insert_with(create))
+    }
 }
 
 impl Drop for Session {
@@ -90,7 +111,7 @@ impl Calls {
             runtime,
             http: (self.new_http)()?,
             sentinel: tokio::spawn(std::future::pending::<()>()).abort_handle(),
-            singles: Semaphore::new(SINGLES_MAX),
+            singles: Mutex::default(),
             queues: Default::default(),
         });
         sessions.push(Arc::clone(&session));
@@ -111,7 +132,7 @@ impl Calls {
     ) -> Result<Response> {
         let session = self.session()?;
         let deadline = Instant::now() + self.timeout + request.wait;
-        let permit = timeout_at(deadline, session.singles.acquire()).await;
+        let permit = timeout_at(deadline, session.find_slots(request).acquire_owned()).await;
         let _permit = permit.map_err(|_| Error::unsent())?;
         let transport = self.transport(&session, self.timeout);
         let Some(node) = node else { return self.send(&transport, request, deadline).await };
@@ -135,23 +156,26 @@ impl Calls {
     pub(crate) async fn send_batched(
         self: &Arc<Self>,
         kind: Kind,
+        lane: Lane,
         item: Vec<u8>,
     ) -> Result<Outcome> {
         let session = self.session()?;
         let (sender, receiver) = oneshot::channel();
         let is_resent = matches!(kind, Kind::BackgroundEntries);
         let deadline = Instant::now() + if is_resent { RESEND_TIME } else { self.timeout };
-        if lock(&session.queues[kind as usize]).push((item, sender), deadline)? {
-            tokio::spawn(Arc::clone(self).send_batches(session, kind));
+        if lock(&session.queues[kind as usize][lane as usize]).push((item, sender), deadline)? {
+            tokio::spawn(Arc::clone(self).send_batches(session, kind, lane));
         }
         receiver.await.unwrap_or_else(|_| Err(Error::unsent().with_unknown_outcome(true)))
     }
 
-    async fn send_batches(self: Arc<Self>, session: Arc<Session>, kind: Kind) {
+    async fn send_batches(self: Arc<Self>, session: Arc<Session>, kind: Kind, lane: Lane) {
         loop {
             // Tasks that are ready to run can still join the batch.
             tokio::task::yield_now().await;
-            let Some(batch) = lock(&session.queues[kind as usize]).pop() else { return };
+            let Some(batch) = lock(&session.queues[kind as usize][lane as usize]).pop() else {
+                return;
+            };
             self.send_batch(&session, kind, batch).await;
         }
     }
@@ -235,10 +259,14 @@ impl Calls {
         request: &Request,
         deadline: Instant,
     ) -> Result<Response> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left < LEFT_MIN.min(self.timeout / 5) {
+            return Err(Error::unsent());
+        }
         let response = self.nodes.send(transport, request, deadline).await;
-        // A request that timed out in the client's queue is no evidence of an outage.
-        let is_unsent = response.as_ref().is_err_and(|error| error.node_errors().is_empty());
-        if request.asks_for_decision && !is_unsent {
+        // The failure of a request that has spent most of its time in the client's queue is no sign of an outage.
+        let is_late = left < self.timeout / 2;
+        if request.asks_for_decision && (response.is_ok() || !is_late) {
             lock(&self.outage).record(response.as_ref().err(), Instant::now());
         }
         response

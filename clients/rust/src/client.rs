@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::api::omit_nulls;
 use crate::api::{self, Kind};
 use crate::background::PendingItem;
+use crate::backlog::Lane;
 use crate::batch::{self, Outcome};
 use crate::builder::{Builder, validate_token};
 use crate::calls::Calls;
@@ -267,7 +268,10 @@ impl Client {
         // A caller that repeats its own key has left no orphan. It may have used that reservation, and must not get a
         // second one.
         let is_lost = |error: &Error| has_expired(error) && error.released().is_some();
-        match self.decide_remotely(group).await {
+        let is_batched = self.may_batch() && (group.expiry.is_some() || !group.is_list);
+        let backlog = if is_batched { &self.calls.batched } else { &self.calls.unbatched };
+        let waiting = backlog.add(group.checks);
+        match self.decide_remotely(group, waiting.lane).await {
             Err(error) if error.code() == Some("cost_exceeds_limit") => deny(error),
             Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
             Err(error) if error.is_outage() || is_lost(&error) => {
@@ -278,7 +282,10 @@ impl Client {
                 let is_unbilled = on_expiry == Some(OnExpiry::Release)
                     || bill_after.is_some()
                     || !error.may_be_applied();
-                let (decision, key) = local.decide(group, error)?;
+                let is_excess = waiting.lane >= Lane::SomeIdentifiers
+                    && error.status().is_none()
+                    && lock(&self.calls.outage).current_error(Instant::now()).is_none();
+                let (decision, key) = local.decide(group, error, is_excess)?;
                 let billed = if is_unbilled && decision.allowed { group.checks } else { &[] };
                 let bills = billed.iter().filter_map(|check| local.find_bill(check));
                 let Some(key) = key else {
@@ -293,17 +300,17 @@ impl Client {
         }
     }
 
-    async fn decide_remotely(&self, group: &Group<'_>) -> Result<Reserved> {
+    async fn decide_remotely(&self, group: &Group<'_>, lane: Lane) -> Result<Reserved> {
         let Calls { api, local, .. } = &*self.calls;
         if local.fallback != Fallback::Fail {
             self.calls.check_outage(&group.checks[0])?;
         }
         let Outcome { response, policies, reservation } = match (group.expiry, group.is_list) {
-            (Some(_), _) => self.send_item(Kind::Reservations, group.to_json()).await?,
-            (None, false) => self.send_item(Kind::Checks, group.to_json()).await?,
+            (Some(_), _) => self.send_item(Kind::Reservations, lane, group.to_json()).await?,
+            (None, false) => self.send_item(Kind::Checks, lane, group.to_json()).await?,
             (None, true) => {
                 let request = api.decision_request(&["check", "batch"], group.to_json());
-                let response = self.call(&request).await?;
+                let response = self.call(&Request { lane, ..request }).await?;
                 let policies = Arc::new(response.policies());
                 Outcome { response, policies, reservation: None }
             }
@@ -312,12 +319,16 @@ impl Client {
         Ok(Reserved { decision: response.decision()?, reservation })
     }
 
+    fn may_batch(&self) -> bool {
+        self.key.is_none() && self.node.is_none()
+    }
+
     /// Sends an item in a shared batch, or alone if this clone has its own idempotency key or is pinned to a node.
-    async fn send_item(&self, kind: Kind, item: Vec<u8>) -> Result<Outcome> {
-        if self.key.is_none() && self.node.is_none() {
-            return self.calls.send_batched(kind, item).await;
+    async fn send_item(&self, kind: Kind, lane: Lane, item: Vec<u8>) -> Result<Outcome> {
+        if self.may_batch() {
+            return self.calls.send_batched(kind, lane, item).await;
         }
-        let response = self.call(&self.calls.api.batch(kind, &[item])).await?;
+        let response = self.call(&Request { lane, ..self.calls.api.batch(kind, &[item]) }).await?;
         Ok(batch::split(&self.calls, kind, &response, 1)?.remove(0))
     }
 
@@ -335,7 +346,10 @@ impl Client {
         check.cost.validate("cost")?;
         let mut charge = json!(check);
         charge["time"] = time_ms.into();
-        self.send_item(Kind::Charges, json(&omit_nulls(charge))).await?.response.decision()
+        self.send_item(Kind::Charges, Lane::Ordinary, json(&omit_nulls(charge)))
+            .await?
+            .response
+            .decision()
     }
 
     /// Waits until everything that the client sends in the background is delivered: commits, releases, the entries of
@@ -494,7 +508,9 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn log(&self, entry: &NewEntry) -> Result<String> {
-        api::parse_id(&self.send_item(Kind::Entries, entry.to_json()).await?.response)
+        api::parse_id(
+            &self.send_item(Kind::Entries, Lane::Ordinary, entry.to_json()).await?.response,
+        )
     }
 
     /// Logs an entry without waiting. During an outage, the entry is resent for up to five minutes, and is stored once.

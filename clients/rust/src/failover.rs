@@ -19,6 +19,8 @@ use crate::transport::{Failure, Retry, Transport};
 
 /// How long [`Hedge::Soon`] waits for a node.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
+/// The most that a distant cluster adds to [`HEDGE_DELAY`]. A hedged attempt that loses also loses its connection.
+const DISTANCE_MAX: Duration = Duration::from_millis(800);
 /// The initial backoff before a request retries a failed node. It doubles with each retry.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -36,6 +38,8 @@ pub(crate) struct Nodes {
     /// Whether all requests continue while no node accepts a connection.
     wait_for_ready: bool,
     ranking: Mutex<Ranking>,
+    /// How long the last successful attempt with [`Hedge::Soon`] took.
+    latency: Mutex<Duration>,
 }
 
 struct Ranking {
@@ -99,7 +103,13 @@ impl Nodes {
     ) -> Self {
         let nodes = endpoints.iter().cloned().map(Node::new).collect();
         let ranking = Ranking { first: 0, nodes, members: String::new(), standbys: Vec::new() };
-        Self { endpoints, late_hedge_delay, wait_for_ready, ranking: Mutex::new(ranking) }
+        Self {
+            endpoints,
+            late_hedge_delay,
+            wait_for_ready,
+            ranking: Mutex::new(ranking),
+            latency: Mutex::default(),
+        }
     }
 
     /// Sends a request with failover and hedging, and returns the first response that is not a [`Failure`].
@@ -134,6 +144,11 @@ impl Nodes {
                 }
                 _ => match timeout_at(next.map_or(deadline, |(at, _)| at), attempts.next()).await {
                     Ok(Some((index, Ok(response)))) => {
+                        if request.hedge == Hedge::Soon
+                            && let Some(sent_at) = candidates[index].sent_at()
+                        {
+                            *lock(&self.latency) = sent_at.elapsed();
+                        }
                         self.learn_members(&candidates[index].node, &response);
                         self.update_ranking(first, &candidates, index, &response);
                         return Ok(response);
@@ -177,7 +192,7 @@ impl Nodes {
             Hedge::Never => return left,
             // A slow or frozen standby must not delay the retries at the voters.
             _ if current.is_standby => return Duration::ZERO,
-            Hedge::Soon => HEDGE_DELAY,
+            Hedge::Soon => HEDGE_DELAY + (*lock(&self.latency) * 2).min(DISTANCE_MAX).min(left / 4),
             Hedge::Late if request.wait.is_zero() => self.late_hedge_delay,
             // A long poll does not rely on a node that has failed. Otherwise, polls would alternate between two silent
             // nodes.

@@ -9,6 +9,8 @@ use reqwest::Method;
 use serde::Serialize;
 use uuid::Uuid;
 
+use crate::backlog::Lane;
+
 /// All characters but the unreserved ones of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
@@ -36,6 +38,7 @@ pub struct Request {
     /// The revision in `If-Match`.
     pub(crate) revision: Option<u64>,
     pub(crate) hedge: Hedge,
+    pub(crate) lane: Lane,
     /// How long a node may hold a long poll. It extends the timeout.
     pub(crate) wait: Duration,
     /// Whether the request continues while no node accepts a connection.
@@ -91,6 +94,7 @@ impl Request {
             has_own_key: false,
             revision: None,
             hedge: Hedge::Late,
+            lane: Lane::Ordinary,
             wait: Duration::ZERO,
             wait_for_ready: false,
             asks_for_decision: false,

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use crate::api::Kind;
 use crate::api::omit_nulls;
+use crate::backlog::Lane;
 use crate::calls::{Calls, RESEND_PAUSE};
 use crate::check::Check;
 use crate::confirmation::has_succeeded;
@@ -166,7 +167,7 @@ impl Settlement {
         // The runtime may shut down while the request is in flight.
         let was_in_doubt = std::mem::replace(&mut self.may_be_billed, true);
         let item = json(&self.to_item());
-        let outcome = calls.send_batched(Kind::Settlements, item).await;
+        let outcome = calls.send_batched(Kind::Settlements, Lane::Ordinary, item).await;
         let mut result = outcome.and_then(|outcome| outcome.response.error_for_status());
         if let Err(error) = &result {
             let is_gone =

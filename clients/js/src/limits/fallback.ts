@@ -35,6 +35,8 @@ interface DecideOptions {
   mayBeBilled?: boolean | undefined;
   /** A request that may be billed is reported only once its orphan is released, and is otherwise logged. */
   released?: OrphanOutcome | undefined;
+  /** Whether a flood has overflowed its own queue. The cluster gives it its limit, so `local` must not add another. */
+  isExcess?: boolean;
   ctx?: WaitUntil | undefined;
 }
 
@@ -84,7 +86,7 @@ export class Fallback {
    * @param error The reason why the cluster returned no decision.
    */
   decide(checks: readonly Check[], error: unknown, options: DecideOptions): Decision {
-    const { listsResults, ttlMs, mayBeBilled, released, ctx } = options;
+    const { listsResults, ttlMs, mayBeBilled, released, isExcess, ctx } = options;
     this.failures.recordFailure(error);
     const nowMs = Date.now();
     const mode = this.#settings?.fallback ?? "local";
@@ -94,7 +96,7 @@ export class Fallback {
     const isInvalid = checks.some((check, index) => isCostInvalid(check, known[index], defined[index]));
     const isHopeless = checks.some((check, index) => this.#isHopeless(check, known[index], defined[index]));
     if (isHopeless && (isInvalid || mode !== "allow")) return { result: uncountedDenial("outage") };
-    if (mode === "deny" || isInvalid || (mode === "local" && known.includes(undefined))) {
+    if (mode === "deny" || isInvalid || (mode === "local" && (isExcess || known.includes(undefined)))) {
       return { result: denyForNow() };
     }
     const limited = checks.map((check, index) => {

@@ -1,5 +1,6 @@
 /** Decides the checks of one binding in the cluster or, if that fails, with the fallback (docs/guide/clients.md). */
 
+import { Backlog, LANES } from "./backlog.js";
 import { type Check, PROBE, type RateLimitResult, uncountedDenial, parseResult } from "./check.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import type { WaitUntil } from "../env.js";
@@ -9,6 +10,7 @@ import type { LocalHold } from "./local-counts.js";
 import { type OrphanOutcome, Orphans } from "./orphans.js";
 import { Settlements } from "./settlements.js";
 import { Batcher, type BatchItem, type Exchange } from "../transport/batcher.js";
+import { BATCHES, UNBATCHED } from "../transport/queue.js";
 import { IS_WORKERS } from "../util/platform.js";
 import type { WireRequest, WireResponse } from "../transport/transport.js";
 
@@ -30,6 +32,10 @@ export class PendingDecision implements BatchItem {
   readonly json: string;
   /** Set for a reservation that has left an orphan. */
   released: OrphanOutcome | undefined;
+  /** The backlog that counts the call, until it has ended. */
+  backlog: Backlog | undefined;
+  /** The limiter that queues the call, if one of the call's identifiers is flooded. */
+  flooded: Limiter | undefined;
 
   constructor(
     private readonly fallback: Fallback,
@@ -46,6 +52,7 @@ export class PendingDecision implements BatchItem {
   }
 
   onReply(reply: Reply, request?: WireRequest): void {
+    this.#leaveBacklog();
     try {
       this.resolve(parseResult("check", reply), (reply.body as { reservation?: string }).reservation);
       this.fallback.failures.recordSuccess();
@@ -55,6 +62,7 @@ export class PendingDecision implements BatchItem {
   }
 
   onError(error: unknown, request?: WireRequest): void {
+    this.#leaveBacklog();
     const isOrphaned = this.released !== undefined;
     const isLost = isOrphaned && hasCode(error, "reservation_expired");
     if (!isLost && !isUndecided(error)) return this.reject(error);
@@ -62,9 +70,15 @@ export class PendingDecision implements BatchItem {
     const { ttlMs, onExpiry } = this.body;
     // A reservation whose response was lost cannot be committed, so the cluster bills it only on expiry.
     const mayBeBilled = (isOrphaned || request?.mayBeApplied) && (ttlMs === undefined || onExpiry === "charge");
-    const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, released: this.released, ctx };
+    const isExcess = isUndecided(error) && !error.remote && this.flooded?.isInOutage() === false;
+    const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, released: this.released, isExcess, ctx };
     const { result, hold } = this.fallback.decide(this.checks, error, options);
     this.resolve(result, hold);
+  }
+
+  #leaveBacklog(): void {
+    this.backlog?.remove(this.checks);
+    this.backlog = undefined;
   }
 }
 
@@ -73,8 +87,11 @@ export class Limiter {
   readonly charges: Batcher;
   readonly settlements: Settlements;
   readonly #orphans: Orphans;
-  readonly #checks: Batcher<PendingDecision>;
-  readonly #reservations: Batcher<PendingDecision>;
+  /** The batchers, by lane. */
+  readonly #checks: Batcher<PendingDecision>[];
+  readonly #reservations: Batcher<PendingDecision>[];
+  readonly #batched = new Backlog(BATCHES.inFlightMax * BATCHES.itemsMax);
+  readonly #unbatched = new Backlog(UNBATCHED.inFlightMax);
   /** The current outage and the error that caused it. Undefined if the last request got a decision. */
   #outage: { error: unknown; untilMs: number } | undefined;
   #nextProbeMs = 0;
@@ -84,20 +101,25 @@ export class Limiter {
     this.charges = new Batcher(route, "charges");
     this.settlements = new Settlements(route);
     this.#orphans = new Orphans(route, this.settlements);
-    this.#checks = new Batcher(route, "checks", this.#exchange);
-    this.#reservations = new Batcher(route, "reservations", this.#exchangeReservations);
+    const lanes = Object.values(LANES);
+    this.#checks = lanes.map((lane) => new Batcher(route, "checks", this.#exchange, lane));
+    this.#reservations = lanes.map((lane) => new Batcher(route, "reservations", this.#exchangeReservations, lane));
   }
 
   /** Decides a check, an atomic batch or a reservation, and calls `resolve` or `reject` once. */
   decide(body: DecisionBody, options: SendOptions, resolve: Resolve, reject: (error: unknown) => void): void {
-    const isList = "checks" in body;
-    if (isList ? body.checks.some(({ cost }) => cost === null) : body.cost === null) return resolve(uncountedDenial());
+    const checks = "checks" in body ? body.checks : [body];
+    if (checks.some(({ cost }) => cost === null)) return resolve(uncountedDenial());
     const pending = new PendingDecision(this.fallback, body, options, resolve, reject);
     const { ctx, idempotencyKey } = options;
-    if (this.#shouldBypassCluster(isList ? body.checks[0]! : body, ctx)) pending.onError(this.#outage?.error);
-    else if (body.ttlMs !== undefined) this.#reservations.add(pending, idempotencyKey);
-    else if (isList) this.#sendAtomic(pending, idempotencyKey);
-    else this.#checks.add(pending, idempotencyKey);
+    if (this.#shouldBypassCluster(checks[0]!, ctx)) return pending.onError(this.#outage?.error);
+    const isAtomic = "checks" in body && body.ttlMs === undefined;
+    // In a Worker, calls never wait for each other, and may be dropped without a result.
+    if (!IS_WORKERS) pending.backlog = isAtomic || idempotencyKey !== undefined ? this.#unbatched : this.#batched;
+    const lane = pending.backlog?.add(checks) ?? LANES.ordinary;
+    if (lane >= LANES.someIdentifiers) pending.flooded = this;
+    if (isAtomic) void this.#sendAtomic(pending, lane);
+    else (body.ttlMs === undefined ? this.#checks : this.#reservations)[lane]!.add(pending, idempotencyKey);
   }
 
   /** Waits for the background work so far, or abandons it once the cluster has acknowledged nothing for a timeout. */
@@ -110,19 +132,25 @@ export class Limiter {
     await Promise.all([this.settlements.outbox.flush(sinceMs), this.fallback.reports?.outbox.flush(sinceMs)]);
   }
 
-  #sendAtomic(pending: PendingDecision, idempotencyKey: string | undefined): void {
-    const request = this.route.buildPost("/check/batch", pending.json, { idempotencyKey });
-    this.#exchange(() => this.route.cluster.send(request), [pending]).then(
-      (reply) => pending.onReply(reply, request),
-      (error) => pending.onError(error, request),
-    );
+  async #sendAtomic(pending: PendingDecision, lane: number): Promise<void> {
+    let request: WireRequest | undefined;
+    try {
+      request = this.route.buildPost("/check/batch", pending.json, pending.options);
+      pending.onReply(await this.#exchange(() => this.route.cluster.send(request!, lane), [pending], request), request);
+    } catch (error) {
+      pending.onError(error, request);
+    }
   }
 
-  readonly #exchange = async (send: () => Promise<WireResponse>, batch: readonly PendingDecision[]) => {
+  readonly #exchange = async (
+    send: () => Promise<WireResponse>,
+    batch: readonly PendingDecision[],
+    request: WireRequest,
+  ) => {
     // An outage may have started while the batch was queued. In a Worker, batches never wait, and this batch is the
     // probe.
-    if (this.#isInOutage() && !IS_WORKERS) throw this.#outage?.error;
-    const reply = await this.#observe(send());
+    if (this.isInOutage() && !IS_WORKERS) throw this.#outage?.error;
+    const reply = await this.#observe(request, send());
     this.fallback.cachePolicies(reply, () =>
       batch.flatMap(({ checks }, index) => ("allowed" in Object(batchItem(reply, index).body) ? checks : [])),
     );
@@ -131,10 +159,10 @@ export class Limiter {
 
   readonly #exchangeReservations: Exchange<PendingDecision> = async (send, batch, request, deadlineMs) => {
     // A caller may repeat its own key to get the reservation, and may already have used it.
-    if (deadlineMs === undefined) return this.#exchange(send, batch);
+    if (deadlineMs === undefined) return this.#exchange(send, batch, request);
     let isDecided = false;
     try {
-      const reply = await this.#exchange(send, batch);
+      const reply = await this.#exchange(send, batch, request);
       isDecided = !isTemporary(reply.status, Object(reply.body).code);
       for (const [index, call] of batch.entries()) {
         const result = batchItem(reply, index);
@@ -148,12 +176,13 @@ export class Limiter {
   };
 
   /** Awaits a response, and records whether the request starts or ends an outage. */
-  async #observe(response: Promise<WireResponse>): Promise<Reply> {
+  async #observe(request: WireRequest, response: Promise<WireResponse>): Promise<Reply> {
     try {
       const reply = parseReply(await response);
       this.#outage = undefined;
       return reply;
     } catch (error) {
+      if (request.isLate || hasCode(error, "too_many_calls")) throw error;
       // An exceeded storage quota is reported immediately, and other checks may still succeed.
       const isOutage = isUndecided(error) && error.status !== 507;
       this.#outage = isOutage ? { error, untilMs: performance.now() + OUTAGE_MS } : undefined;
@@ -162,13 +191,13 @@ export class Limiter {
     }
   }
 
-  #isInOutage(): boolean {
+  isInOutage(): boolean {
     return this.#outage !== undefined && performance.now() < this.#outage.untilMs;
   }
 
   /** Returns true if the check should go directly to the fallback. Starts a probe if one is due. */
   #shouldBypassCluster({ type, identifier }: Check, ctx: WaitUntil | undefined): boolean {
-    if (!this.#isInOutage()) return false;
+    if (!this.isInOutage()) return false;
     const nowMs = performance.now();
     if (nowMs < this.#nextProbeMs) return true;
     // Use timestamps rather than a flag, because a Worker may drop the probe without a result.
@@ -181,7 +210,7 @@ export class Limiter {
       this.#nextProbeMs = performance.now() + PROBE_PAUSE_MS;
     };
     const probe = this.route.buildBatch("checks", JSON.stringify({ type, identifier, ...PROBE }));
-    const probed = this.#observe(this.route.cluster.sendNow(probe, deadlineMs)).then(pause, pause);
+    const probed = this.#observe(probe, this.route.cluster.sendNow(probe, deadlineMs)).then(pause, pause);
     ctx?.waitUntil(probed);
     return true;
   }

@@ -1,6 +1,6 @@
 /** Sends concurrent calls of one kind to a batch route, and gives each call its own reply. */
 
-import { batchItem, parseReply, type Reply, timeoutError } from "../error.js";
+import { batchItem, parseReply, type Reply } from "../error.js";
 import type { BatchKind, BindingRoute } from "./cluster.js";
 import { BATCHES, Queue, tooManyCalls } from "./queue.js";
 import type { WireRequest, WireResponse } from "./transport.js";
@@ -32,6 +32,7 @@ export class Batcher<Item extends BatchItem = BatchItem> {
     private readonly route: BindingRoute,
     private readonly kind: BatchKind,
     private readonly exchange: Exchange<Item> = (send) => send().then(parseReply),
+    private readonly lane?: number,
   ) {
     this.#queue = new Queue(BATCHES, route.cluster.settings.timeoutMs, (...batch) => this.#send(...batch));
   }
@@ -54,9 +55,8 @@ export class Batcher<Item extends BatchItem = BatchItem> {
     try {
       const built = this.route.buildBatch(this.kind, items.map(({ json }) => json).join(","), { idempotencyKey });
       request = built;
-      // The batch expired in the queue, perhaps because the process was busy. This does not indicate an outage.
-      if (performance.now() >= (deadlineMs ?? Infinity)) throw timeoutError();
-      const send = () => (deadlineMs === undefined ? cluster.send(built) : cluster.sendNow(built, deadlineMs));
+      const send = () =>
+        deadlineMs === undefined ? cluster.send(built, this.lane) : cluster.sendNow(built, deadlineMs);
       const reply = await this.exchange(send, items, built, deadlineMs);
       items.forEach((item, index) => item.onReply(batchItem(reply, index), built));
     } catch (error) {

@@ -8,12 +8,17 @@ import { FailureLog } from "../util/failure-log.js";
 import { raceAbort } from "../util/platform.js";
 import { Call, type Node } from "./failover.js";
 import type { Settings } from "../options.js";
-import { Queue, type QueueBounds, tooManyCalls } from "./queue.js";
+import { Queue, tooManyCalls, UNBATCHED } from "./queue.js";
 import type { WireResponse, WireRequest } from "./transport.js";
 import { connect as connectByFetch } from "./fetch.js";
 
-/** Queue bounds for requests that are not batched. Each request in flight needs its own connection. */
-const UNBATCHED: QueueBounds = { itemsMax: 1, inFlightMax: 64, waitingMax: 10_000 };
+/** Captures the kind of a request: its first path segment, or the route of an object. */
+const KIND = /^(?:\/do\/[^/]+\/[^/]+\/[^/]+(?=\/(?:check|reserve|log|query|export)\b))?\/(\w+)/;
+/**
+ * A queued request is not sent in its last second, or in the last fifth of a shorter timeout. Otherwise, all requests of
+ * a long queue would time out in flight, and lose their connections.
+ */
+const LEFT_MS_MIN = 1_000;
 
 /**
  * How long the cluster keeps an idempotency key beyond the call's timeout. This covers the 5 s in which a node executes
@@ -53,7 +58,9 @@ export class Cluster {
   #members = "";
   /** The endpoints in the most recent response header `Tallykeep-Standbys`. */
   #standbys: readonly string[] = [];
-  readonly #unbatched: Queue<(deadlineMs: number) => Promise<void>>;
+  /** One queue for each kind of request and each lane, so that a flood delays no other calls. */
+  readonly #unbatched = new Map<string, Queue<(deadlineMs: number) => Promise<void>>>();
+  readonly #latency = { lastMs: 0 };
   /** Index of the node to try first. This is the leader, once the leader has responded. */
   #first = 0;
   readonly #routes = new Map<string, BindingRoute>();
@@ -64,7 +71,6 @@ export class Cluster {
     this.#fetch = settings.fetch ?? (settings.ca === undefined ? undefined : createFetch(settings.ca));
     this.#configured = settings.endpoints.map((endpoint) => this.#createNode(endpoint, true));
     this.#nodes = this.#configured;
-    this.#unbatched = new Queue(UNBATCHED, settings.timeoutMs, ([send], deadlineMs) => send!(deadlineMs));
   }
 
   /** Returns the route of a binding. Its users share it, and with it their queues and the counters of the fallback. */
@@ -86,12 +92,16 @@ export class Cluster {
   }
 
   /** Sends a request with {@link sendNow}, after waiting in a queue if too many requests are in flight. */
-  send(request: WireRequest): Promise<WireResponse> {
+  send(request: WireRequest, lane = 0): Promise<WireResponse> {
     // A long poll bypasses the queue, because it would delay other requests past their deadlines.
     if (request.waitMs) return this.sendNow(request, performance.now() + this.settings.timeoutMs + request.waitMs);
+    const key = `${request.method === "GET"} ${KIND.exec(request.path)?.[1]} ${lane}`;
+    if (!this.#unbatched.has(key)) {
+      this.#unbatched.set(key, new Queue(UNBATCHED, this.settings.timeoutMs, ([send], endMs) => send!(endMs)));
+    }
     const sent = new Promise<WireResponse>((resolve, reject) => {
       const send = (deadlineMs: number) => this.sendNow(request, deadlineMs).then(resolve, reject);
-      if (!this.#unbatched.add(send)) throw tooManyCalls();
+      if (!this.#unbatched.get(key)!.add(send)) throw tooManyCalls();
     });
     return raceAbort(sent, request.signal);
   }
@@ -104,6 +114,10 @@ export class Cluster {
    * @throws the signal's reason, if the signal is aborted.
    */
   sendNow(request: WireRequest, deadlineMs: number): Promise<WireResponse> {
+    const { timeoutMs } = this.settings;
+    const leftMs = deadlineMs - performance.now();
+    if (leftMs < Math.min(LEFT_MS_MIN, timeoutMs / 5)) return Promise.reject(tooManyCalls());
+    request.isLate = leftMs < timeoutMs / 2;
     return new Promise((settle, reject) => {
       const resolve = (response: WireResponse, node: Node) => {
         this.#learnMembers(node, response);
@@ -111,7 +125,8 @@ export class Cluster {
         settle(response);
       };
       const standbys = this.#findStandbys();
-      new Call(request, { nodes: this.#orderNodes(standbys), standbys, deadlineMs, resolve, reject }).start();
+      const nodes = this.#orderNodes(standbys);
+      new Call(request, { nodes, standbys, latency: this.#latency, deadlineMs, resolve, reject }).start();
     });
   }
 

@@ -14,6 +14,8 @@ const BACKOFF_MS_MAX = 1_000;
 /** How long an attempt may take before the request is also sent to the next node. */
 const HEDGE_MS = 200;
 const SLOW_HEDGE_MS = 2_000;
+/** The most that a distant cluster adds to {@link HEDGE_MS}. A hedged attempt that loses also loses its connection. */
+const DISTANCE_MS_MAX = 800;
 /** Paths to which a healthy node responds immediately. Queries and exports may take longer. */
 const FAST_PATHS = /\/(check|charge|refund|reset|log|reserve|settle|commit|release|extend|confirm)(\/batch)?(\?|$)/;
 /**
@@ -68,6 +70,8 @@ export interface CallOptions {
   readonly nodes: readonly Node[];
   /** The standbys among the nodes, which come last. */
   readonly standbys: readonly Node[];
+  /** How long the last successful attempt at a fast path took. All calls share and update it. */
+  readonly latency: { lastMs: number };
   readonly deadlineMs: number;
   readonly resolve: (response: WireResponse, node: Node) => void;
   readonly reject: (error: unknown) => void;
@@ -142,10 +146,12 @@ export class Call {
     const untried = this.#candidates.filter((one) => !one.attempt && one.failures === 0).length;
     // A long poll does not rely on a node that has failed. Otherwise, polls would alternate between two silent nodes.
     if (this.#request.waitMs) return node.avoidUntilMs > 0 && untried > 0 ? HEDGE_MS : Infinity;
-    const delayMs = FAST_PATHS.test(this.#request.path) ? HEDGE_MS : SLOW_HEDGE_MS;
+    const leftMs = this.#options.deadlineMs - nowMs;
+    const distanceMs = Math.min(2 * this.#options.latency.lastMs, DISTANCE_MS_MAX, leftMs / 4);
+    const delayMs = FAST_PATHS.test(this.#request.path) ? HEDGE_MS + distanceMs : SLOW_HEDGE_MS;
     if (!this.#candidates.some((one) => one.attempt && one.node !== node)) return delayMs;
     // A whole site may be silent, so the remaining nodes share the remaining time, and the last one is still reached.
-    return Math.min(delayMs, (this.#options.deadlineMs - nowMs) / (untried + 1));
+    return Math.min(delayMs, leftMs / (untried + 1));
   }
 
   #onResponse(candidate: Candidate, response: WireResponse): void {
@@ -158,6 +164,7 @@ export class Call {
       if (attempt && sentAtMs < candidate.sentAtMs) node.avoidUntilMs = performance.now() + AVOID_MS;
     }
     candidate.node.avoidUntilMs = 0;
+    if (FAST_PATHS.test(this.#request.path)) this.#options.latency.lastMs = performance.now() - candidate.sentAtMs;
     this.#cleanUp();
     if (error) this.#options.reject(error);
     else this.#options.resolve(response, candidate.node);
@@ -208,7 +215,9 @@ export class Call {
     const present = this.#candidates.filter(({ isAbsent }) => !isAbsent);
     const errors = (present.length > 0 ? present : this.#candidates).map(({ error }) => error);
     const error = errors.find((one) => one?.retryable === false) ?? errors.findLast((one) => one !== undefined);
-    for (const { node, attempt } of this.#candidates) if (attempt) node.avoidUntilMs = nowMs + AVOID_MS;
+    for (const { node, attempt } of this.#candidates) {
+      if (attempt && !this.#request.isLate) node.avoidUntilMs = nowMs + AVOID_MS;
+    }
     this.#cleanUp();
     this.#options.reject(error ?? timeoutError(this.#candidates.find((one) => one.error?.retryable === false)?.error));
   }

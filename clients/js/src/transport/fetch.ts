@@ -9,14 +9,16 @@ import { RESPONSE_BYTES_MAX, type WireResponse, type Transport, type WireRequest
 /** How Node.js, Bun and Deno report that no connection was established. Other platforms hide the cause. */
 const NOT_CONNECTED = /ECONNREFUSED|ConnectionRefused|ENOTFOUND|EAI_AGAIN|CONNECT_TIMEOUT|client error \(Connect\)/;
 
-declare const Deno: { createHttpClient(options: { caCerts: string[] }): unknown } | undefined;
+declare const Deno: { createHttpClient(options: { caCerts: string[]; http2: boolean }): unknown } | undefined;
 
 /**
  * Returns a `fetch` that trusts the CA certificates in a PEM text. Deno and Bun each have an option for that. Other
  * platforms ignore it, because their own configuration decides whom they trust.
  */
 export function createFetch(ca: string): typeof fetch {
-  const trust = typeof Deno === "undefined" ? { tls: { ca } } : { client: Deno.createHttpClient({ caCerts: [ca] }) };
+  // With HTTP/2, all queues would compete for the streams of one connection.
+  const trust =
+    typeof Deno === "undefined" ? { tls: { ca } } : { client: Deno.createHttpClient({ caCerts: [ca], http2: false }) };
   return (url, init) => fetch(url, { ...init, ...trust });
 }
 

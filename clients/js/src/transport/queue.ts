@@ -14,6 +14,8 @@ export interface QueueBounds {
 
 /** Queue bounds for all calls that are sent in batches. */
 export const BATCHES: QueueBounds = { itemsMax: 1_000, inFlightMax: 4, waitingMax: 100 };
+/** Queue bounds for requests that are not batched. Each request in flight needs its own connection. */
+export const UNBATCHED: QueueBounds = { itemsMax: 1, inFlightMax: 64, waitingMax: 10_000 };
 
 /**
  * Maximum length of a batch. A character takes at most three bytes, so a body stays within 1 MiB. A longer item is sent
@@ -92,7 +94,7 @@ export class Queue<Item> {
   };
 }
 
-/** Creates the error for an item that {@link Queue.add} has dropped. */
+/** Creates the error for an item that {@link Queue.add} has dropped, or that has waited for too long. */
 export function tooManyCalls(): TallykeepError {
   return new TallykeepError("too many calls are queued in this process", { code: "too_many_calls", retryable: true });
 }

@@ -19,6 +19,8 @@ export interface WireRequest {
   readonly signal?: AbortSignal | undefined;
   /** Set once any attempt has ended without showing whether the cluster has applied the request. */
   mayBeApplied?: true;
+  /** Whether most of the timeout had passed before the request was sent. A failure is then no sign of an outage. */
+  isLate?: boolean;
 }
 
 /** A node's HTTP response, with any status. */

@@ -112,9 +112,13 @@ class Fallback:
         *,
         report: bool,
         report_after: Future[None] | None = None,
+        is_excess: bool = False,
     ) -> tuple[Decision, Held | None]:
         """Decides checks atomically. ``results`` contains the decision for each. If ``ttl_ms`` is
         set and the checks are allowed, also returns the claims to pass to :meth:`settle`.
+
+        ``is_excess`` means that a flood has overflowed its own queue. The cluster gives it its
+        limit, so ``local`` must not add another.
 
         Raises:
             RequestError: a concurrency limit was checked without a reservation.
@@ -132,7 +136,7 @@ class Fallback:
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
                 message = "a concurrency limit needs a reservation"
                 raise RequestError(message, status=400, code="reservation_required")
-            if self._settings.fallback == "local" and None not in claims:
+            if self._settings.fallback == "local" and None not in claims and not is_excess:
                 limits, claimed = self._counts.try_count(flat, now_ms, epoch_ms)
                 rest = iter(limits)
                 decided = [[next(rest) for _ in each or ()] for each in claims]

@@ -22,6 +22,14 @@ from .errors import NoResponseError, OutageError, ProtocolError, TallykeepError
 # How long an attempt may take before the next node is tried too. Queries and exports get longer.
 HEDGE_S = 0.2
 HEDGE_READ_S = 2.0
+# The most that a distant cluster adds to HEDGE_S. A hedged attempt that loses also loses its
+# connection.
+DISTANCE_S_MAX = 0.8
+# Up to this latency, a blocking attempt has ample time to connect and finish within HEDGE_S.
+NEAR_S = 0.025
+# A queued request is not sent in its last second, or in the last fifth of a shorter timeout.
+# Otherwise, all requests of a long queue would time out in flight, and lose their connections.
+LEFT_S_MIN = 1.0
 # Backoff before a call retries a node. It doubles after each failure.
 BACKOFF_S_MIN = 0.05
 BACKOFF_S_MAX = 1.0
@@ -51,6 +59,7 @@ class _Target:
     """False for a standby that has become the first node by responding as the leader."""
     not_before_s: float = 0.0
     """The earliest time for the next attempt. Infinite during an attempt, or if there is none."""
+    sent_s: float = 0.0
     backoff_s: float = BACKOFF_S_MIN
     error: TallykeepError | None = None
 
@@ -68,6 +77,8 @@ class Nodes:
         # The most recent values of the headers `Tallykeep-Members` and `Tallykeep-Standbys`.
         self._members = b"", b""
         self._first = 0
+        # How long the last successful attempt of a write took, or 0 before the first.
+        self._latency_s = 0.0
         self._waits: set[asyncio.Future[None]] = set()
         self._is_closed = False
 
@@ -84,6 +95,8 @@ class Nodes:
         """Makes the first attempt in this thread, if the node is likely to respond immediately.
         Returns a 200, or else None: then pass the same request to :meth:`send`. Not thread-safe.
         """
+        if (self._latency_s or math.inf) > NEAR_S:
+            return None
         node, now_s = self._order_nodes()[0].node, time.monotonic()
         # A context that is older than gevent's patch cannot wrap gevent's sockets.
         can_wrap = node.pool.tls is None or isinstance(node.pool.tls, ssl.SSLContext)
@@ -92,6 +105,7 @@ class Nodes:
         path, end_s = self._build_path(request), min(now_s + HEDGE_S, deadline_s)
         outcome = node.blocking_pool.post(node.pool.address, path, self._build_tail(request), end_s)
         if isinstance(outcome, Response) and outcome.status == 200 and not _is_truncated(outcome):
+            self._latency_s = time.monotonic() - now_s
             self._record_success(node, outcome, [])
             return outcome
         request.failed = node.pool.endpoint, outcome
@@ -105,9 +119,12 @@ class Nodes:
             ProtocolError: the server at the endpoint is not tallykeep.
             RuntimeError: the client was closed.
         """
-        if request.failed is None and time.monotonic() >= deadline_s:
-            message = "not sent: the call was queued in this process for its whole timeout"
-            raise NoResponseError(message, code="too_many_calls", retryable=True)
+        if request.failed is None:
+            left_s, timeout_s = deadline_s - time.monotonic(), self._settings.timeout_s
+            request.is_late = left_s < timeout_s / 2
+            if left_s < min(LEFT_S_MIN, timeout_s / 5):
+                message = "not sent: the call was queued in this process for too long"
+                raise NoResponseError(message, code="too_many_calls", retryable=True)
         path, tail = self._build_path(request), self._build_tail(request)
         targets = self._order_nodes()
         in_flight: dict[Connection, _Target] = {}
@@ -133,6 +150,8 @@ class Nodes:
                     if error is None:
                         assert isinstance(outcome, Response)
                         self._record_success(target.node, outcome, overtaken)
+                        if target.sent_s and not request.is_read:
+                            self._latency_s = time.monotonic() - target.sent_s
                         if outcome.status == 507:
                             error = parse_error(outcome)
                             request.in_doubt |= error._in_doubt
@@ -159,7 +178,15 @@ class Nodes:
                     sent = target.node.pool.send(request.method, path, tail, report, request.stream)
                     in_flight[sent] = target
                     target.not_before_s, target.error = math.inf, None
-                    hedge_s = _hedge_s(request, target, targets, len(in_flight), deadline_s - now_s)
+                    target.sent_s = now_s
+                    hedge_s = _hedge_s(
+                        request,
+                        target,
+                        targets,
+                        len(in_flight),
+                        deadline_s - now_s,
+                        self._latency_s,
+                    )
                     start_s = next_s = now_s + hedge_s
                 wait = self._loop.create_future()
                 timer = self._loop.call_later(min(start_s, deadline_s) - now_s, _wake, wait)
@@ -268,7 +295,12 @@ def _parse_urls(header: bytes) -> tuple[str, ...]:
 
 
 def _hedge_s(
-    request: Request[Any], target: _Target, targets: list[_Target], in_flight: int, left_s: float
+    request: Request[Any],
+    target: _Target,
+    targets: list[_Target],
+    in_flight: int,
+    left_s: float,
+    latency_s: float,
 ) -> float:
     """Returns how long the attempt that has just started at ``target`` delays the next one."""
     # A slow or frozen standby must not delay the retries at the voters.
@@ -279,7 +311,8 @@ def _hedge_s(
         # A long poll does not rely on a node that has failed. Otherwise, polls would alternate
         # between two silent nodes.
         return HEDGE_S if target.node.avoided_until_s and untried else math.inf
-    hedge_s = HEDGE_READ_S if request.is_read else HEDGE_S
+    distance_s = min(2 * latency_s, DISTANCE_S_MAX, left_s / 4)
+    hedge_s = HEDGE_READ_S if request.is_read else HEDGE_S + distance_s
     # A whole site may be silent, so after the first hedged attempt, the remaining nodes share the
     # remaining time, and the last one is still reached.
     return min(hedge_s, left_s / (untried + 1)) if in_flight > 1 else hedge_s

@@ -7,13 +7,15 @@ import json
 import os
 import random
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
-from . import _api, _loop
+from . import _api, _batches, _loop
 from ._api import Atomic, BatchRequest, Request, Reserved, Result, Settlement
+from ._backlog import LANES, ORDINARY, SOME_IDENTIFIERS, Backlog
 from ._batches import Batches, copy_error
 from ._checks import ValidCheck, unknown_limits
 from ._fallback import Fallback, Held, deny
@@ -24,7 +26,7 @@ from ._settings import Settings, validate_wait
 from .errors import OutageError, RequestError, TallykeepError
 from .results import Decision
 
-# Maximum number of unbatched requests in flight. Further requests wait.
+# Maximum number of unbatched requests in flight, for each kind and lane. Further requests wait.
 IN_FLIGHT_MAX = 32
 # How long checks bypass the cluster after a request got no decision.
 OUTAGE_S = 5.0
@@ -57,18 +59,22 @@ class _LoopState:
         decide, execute = session._decide, session.execute
         check, reserve = partial(_api.check_batch, cache), partial(_api.reserve_batch, cache)
         self.nodes = Nodes(session.settings, loop)
-        self.checks = Batches(check, decide, timeout_s, loop)
-        self.reservations = Batches(
-            reserve, session._reserve, timeout_s, loop, session._release_unclaimed
-        )
+        self.checks = [Batches(check, decide, timeout_s, loop) for _ in LANES]
+        release = session._release_unclaimed
+        self.reservations = [
+            Batches(reserve, partial(session._reserve, lane), timeout_s, loop, release)
+            for lane in LANES
+        ]
         self.settlements = Batches(
             _api.settle_batch, execute, timeout_s, loop, session._resend_failed
         )
         self.charges = Batches(_api.charge_batch, execute, timeout_s, loop)
         self.entries = Batches(_api.log_batch, execute, timeout_s, loop)
-        # Concurrency limits, keyed by `Request.settles`. While all nodes are down, extensions keep
-        # their slot until their deadline, and other requests must still fail immediately.
-        self.slots = {settles: asyncio.Semaphore(IN_FLIGHT_MAX) for settles in (False, True)}
+        self.slots = defaultdict[object, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(IN_FLIGHT_MAX)
+        )
+        self.batched = Backlog(_batches.IN_FLIGHT_MAX * _batches.ITEMS_MAX)
+        self.unbatched = Backlog(IN_FLIGHT_MAX)
         self.probe: asyncio.Task[None] | None = None
         self.pid = os.getpid()
 
@@ -101,7 +107,8 @@ class Session:
         state = self._states.get(loop)
         if state is not None and state.pid == os.getpid():
             # Each has a deadline, and a cancelled `close` cannot cancel them.
-            await asyncio.gather(*state.reservations.senders, *state.settlements.senders)
+            reserving = [one for queue in state.reservations for one in queue.senders]
+            await asyncio.gather(*reserving, *state.settlements.senders)
         background = self.reports.loop
         if background is None or background is loop:
             await self.reports.close()
@@ -112,8 +119,9 @@ class Session:
         if state is not None and state.pid == os.getpid():
             del self._states[loop]
             state.nodes.close()
-            queues = state.checks, state.reservations, state.settlements, state.charges
-            tasks = [one for queue in (*queues, state.entries) for one in queue.senders]
+            queues: list[Batches[Any, Any]] = [*state.checks, *state.reservations]
+            queues += state.settlements, state.charges, state.entries
+            tasks = [one for queue in queues for one in queue.senders]
             tasks += filter(None, [state.probe])
             # The loop closes the sockets in its next iteration.
             await asyncio.gather(*tasks, asyncio.sleep(0), return_exceptions=True)
@@ -133,10 +141,16 @@ class Session:
             return deny("rate_limited")
         if self._outage is not None and (outage := await self._current_outage(state, check)):
             return self._to_decision(check, outage)
-        if key is None:
-            return self._to_decision(check, await state.checks.add(check, len(check.json)))
-        request = _api.check_batch(self.fallback.cache_policies, [check], key)
-        return await self._check_alone(check, request, None)
+        backlog = state.batched if key is None else state.unbatched
+        lane = backlog.add([check])
+        try:
+            if key is None:
+                outcome = await state.checks[lane].add(check, len(check.json))
+                return self._to_decision(check, outcome, lane)
+            request = _api.check_batch(self.fallback.cache_policies, [check], key)
+            return await self._check_alone(check, request, None, lane)
+        finally:
+            backlog.remove([check])
 
     def check_blocking(self, check: ValidCheck, key: str | None) -> Decision:
         """The blocking version of :meth:`check`. If no other check is pending, the calling thread
@@ -145,7 +159,8 @@ class Session:
         state = self._loop_state(loop := _loop.start())
         request = _api.check_batch(self.fallback.cache_policies, [check], key)
         deadline_s = time.monotonic() + self.timeout_s
-        is_plain = check.cost is not None and self._outage is None and state.checks.is_idle()
+        is_idle = state.checks[ORDINARY].is_idle()
+        is_plain = check.cost is not None and self._outage is None and is_idle
         response = None
         if is_plain and loop.direct_io.acquire(blocking=False):
             try:
@@ -155,17 +170,21 @@ class Session:
         if response is not None:
             return self._to_decision(check, request.read(response)[0])
         if request.failed is not None:
-            return _loop.run(self._check_alone(check, request, deadline_s))
+            return _loop.run(self._check_alone(check, request, deadline_s, ORDINARY))
         return _loop.run(self.check(check, key))
 
     async def _check_alone(
-        self, check: ValidCheck, request: BatchRequest[Decision], deadline_s: float | None
+        self,
+        check: ValidCheck,
+        request: BatchRequest[Decision],
+        deadline_s: float | None,
+        lane: int,
     ) -> Decision:
         try:
-            results = await self._decide(request, deadline_s)
+            results = await self._decide(request, deadline_s, lane)
         except TallykeepError as error:
             results = [error]
-        return self._to_decision(check, results[0])
+        return self._to_decision(check, results[0], lane)
 
     async def check_atomically(
         self, atomic: Atomic, key: str | None
@@ -178,13 +197,17 @@ class Session:
             return deny("rate_limited", len(checks)), None
         if self._outage is not None and (outage := await self._current_outage(state, checks[0])):
             return self.fallback.decide(checks, atomic.ttl_ms, outage, report=True)
+        backlog = state.batched if key is None and atomic.ttl_ms is not None else state.unbatched
+        lane = backlog.add(checks)
         try:
             if atomic.ttl_ms is not None:
-                return await state.reservations.call(atomic, len(atomic.json), key)
+                return await state.reservations[lane].call(atomic, len(atomic.json), key)
             request = _api.check_atomically(self.fallback.cache_policies, atomic, key)
-            return await self._decide(request, None), None
+            return await self._decide(request, None, lane), None
         except TallykeepError as error:
-            return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
+            return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry, lane)
+        finally:
+            backlog.remove(checks)
 
     async def settle(self, settlement: Settlement) -> None:
         """Enqueues a commit or release before its first ``await``, and waits for the result. After
@@ -236,7 +259,9 @@ class Session:
             raise RuntimeError("after a fork, the child needs a new event loop")
         return state
 
-    async def _send(self, request: Request[Any], deadline_s: float | None) -> Response:
+    async def _send(
+        self, request: Request[Any], deadline_s: float | None, lane: int = ORDINARY
+    ) -> Response:
         """Sends a request. Without a deadline it is unbatched, and first waits for a slot."""
         state = self._loop_state()
         if deadline_s is not None:
@@ -245,17 +270,21 @@ class Session:
         if request.wait_s > 0:
             # A long poll takes no slot, because it would delay other requests past their deadlines.
             return await state.nodes.send(request, deadline_s + request.wait_s)
+        # Each kind has its own slots, so that a flood delays no other calls. While all nodes are
+        # down, only a request that `settles` keeps its slot, and others must still fail at once.
+        route = request.path.partition("?")[0].split("/")[1]
         # The wait needs no timer, because the requests in flight have earlier deadlines.
-        async with state.slots[request.settles]:
+        async with state.slots[request.method, route, request.settles, lane]:
             return await state.nodes.send(request, deadline_s)
 
-    async def _decide(self, request: Request[Result], deadline_s: float | None) -> Result:
+    async def _decide(
+        self, request: Request[Result], deadline_s: float | None, lane: int = ORDINARY
+    ) -> Result:
         """Like :meth:`execute`, but also notes whether the cluster has an outage."""
         try:
-            response = await self._send(request, deadline_s)
+            response = await self._send(request, deadline_s, lane)
         except OutageError as error:
-            # A request that was never sent does not indicate an outage.
-            if error.code != "too_many_calls":
+            if not request.is_late:
                 self._outage, self._outage_until_s = copy_error(error), time.monotonic() + OUTAGE_S
                 # The checks that bypass the cluster are never sent.
                 self._outage._in_doubt = False
@@ -265,13 +294,13 @@ class Session:
         return request.read(response)
 
     async def _reserve(
-        self, request: BatchRequest[Reserved], deadline_s: float | None
+        self, lane: int, request: BatchRequest[Reserved], deadline_s: float | None
     ) -> Sequence[Reserved | Exception]:
         """Like :meth:`_decide`, but releases what a batch without a decision may have reserved."""
         # Only a request with the caller's key has no deadline. The caller may repeat that key to
         # get the reservation, and may already have used it.
         if deadline_s is None:
-            return await self._decide(request, None)
+            return await self._decide(request, None, lane)
         try:
             results = await self._decide(request, deadline_s)
         except OutageError as error:
@@ -287,10 +316,12 @@ class Session:
             results[index] = _build_orphan_error(results[index], released)
         return results
 
-    def _to_decision(self, check: ValidCheck, outcome: Decision | Exception) -> Decision:
+    def _to_decision(
+        self, check: ValidCheck, outcome: Decision | Exception, lane: int = ORDINARY
+    ) -> Decision:
         if isinstance(outcome, Decision):
             return outcome
-        return self._decide_after_error(outcome, [check], None, "charge")[0].results[0]
+        return self._decide_after_error(outcome, [check], None, "charge", lane)[0].results[0]
 
     def _release_unclaimed(self, atomic: Atomic, outcome: Reserved | Exception) -> None:
         if isinstance(outcome, tuple) and outcome[1] is not None:
@@ -301,17 +332,22 @@ class Session:
             self.reports.settle(settlement, outcome)
 
     def _decide_after_error(
-        self, error: Exception, checks: Sequence[ValidCheck], ttl_ms: int | None, on_expiry: str
+        self,
+        error: Exception,
+        checks: Sequence[ValidCheck],
+        ttl_ms: int | None,
+        on_expiry: str,
+        lane: int,
     ) -> tuple[Decision, Held | None]:
         """Decides checks whose request failed. Raises programming and configuration errors."""
-        if isinstance(error, _OrphanError):
-            # Unless the orphan is released, its expiry may bill the work.
-            after = error.released if on_expiry == "charge" else None
-            return self.fallback.decide(checks, ttl_ms, error, report=True, report_after=after)
         if isinstance(error, OutageError):
+            is_excess = lane >= SOME_IDENTIFIERS and error.status is None and self._outage is None
+            decide = partial(self.fallback.decide, checks, ttl_ms, error, is_excess=is_excess)
+            if isinstance(error, _OrphanError) and on_expiry == "charge":
+                # Unless the orphan is released, its expiry may bill the work.
+                return decide(report=True, report_after=error.released)
             # If the cluster has made a reservation that expires unbilled, only the report counts.
-            report = on_expiry == "release" or not error._in_doubt
-            return self.fallback.decide(checks, ttl_ms, error, report=report)
+            return decide(report=on_expiry == "release" or not error._in_doubt)
         if isinstance(error, RequestError) and error.code in INVALID_COST_CODES:
             if error.code == "unknown_limit":
                 unknown_limits.add(str(error))

@@ -7,6 +7,7 @@ mod cluster;
 mod fake;
 mod fallback;
 mod faults;
+mod isolation;
 mod nodes;
 mod orphans;
 mod readme;
