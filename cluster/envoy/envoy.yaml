@@ -9,6 +9,10 @@ bootstrap_extensions:
     typed_config:
       "@type": type.googleapis.com/envoy.extensions.bootstrap.internal_listener.v3.InternalListener
 
+# Connections take turns, so that a client with many HTTP/2 streams does not hold up the others.
+layered_runtime:
+  layers: [{ name: static, static_layer: { http.max_requests_per_io_cycle: 1 } }]
+
 static_resources:
   listeners:
     - name: web
@@ -46,18 +50,39 @@ static_resources:
                             rate_limits:
                               # A client with IPv6 has a whole /64, and can send each request from another address.
                               - actions: [{ masked_remote_address: { v6_prefix_mask_len: 64 } }]
-                              - actions: [{ generic_key: { descriptor_key: path, descriptor_value: /login } }]
+                              - actions:
+                                  - generic_key: { descriptor_key: path, descriptor_value: /login }
+                                  - masked_remote_address: { v6_prefix_mask_len: 64 }
                         - match: { prefix: "/" }
                           route:
                             cluster: application
                             rate_limits:
                               - actions: [{ masked_remote_address: { v6_prefix_mask_len: 64 } }]
                 http_filters:
+                  # Envoy itself rejects a client's flood, because everyone else's checks would time out behind it.
+                  - name: envoy.filters.http.local_ratelimit
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.local_ratelimit.v3.LocalRateLimit
+                      stat_prefix: flood
+                      filter_enabled: { default_value: { numerator: 100 } }
+                      filter_enforced: { default_value: { numerator: 100 } }
+                      rate_limits:
+                        - actions: [{ masked_remote_address: { v6_prefix_mask_len: 64 } }]
+                      # An entry without a value gives each client its own bucket.
+                      descriptors:
+                        - entries: [{ key: masked_remote_address }]
+                          token_bucket: { max_tokens: 200, tokens_per_fill: 100, fill_interval: 1s }
+                      max_dynamic_descriptors: 10000
+                      always_consume_default_token_bucket: false
+                      response_headers_to_add:
+                        - header: { key: retry-after, value: "1" }
                   - name: envoy.filters.http.ratelimit
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
                       domain: web
-                      timeout: 5s
+                      # Only the attempts below time out. A timeout for the whole call would include the time that it
+                      # waits in a busy Envoy, so a flood would look like an outage.
+                      timeout: 0s
                       # Without a response from any node, requests are denied with a 500. `false` lets them through.
                       failure_mode_deny: true
                       enable_x_ratelimit_headers: DRAFT_VERSION_03
@@ -87,7 +112,7 @@ static_resources:
                   virtual_hosts:
                     - name: tallykeep
                       domains: ["*"]
-                      routes: [{ match: { prefix: "/" }, route: { cluster: tallykeep } }]
+                      routes: [{ match: { prefix: "/" }, route: { cluster: tallykeep, timeout: 0s } }]
                       request_headers_to_add:
                         - header: { key: authorization, value: "Bearer YOUR_TOKEN" }
                         # All attempts of a call share this key, so it counts once. Do not use x-request-id or
@@ -130,6 +155,9 @@ static_resources:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
           explicit_http_config: { http2_protocol_options: {} }
+      # By default, Envoy fails all calls beyond 1,024 at a time as if the nodes were down, and resends only three.
+      circuit_breakers: &circuit_breakers
+        thresholds: [{ max_requests: 100000, max_pending_requests: 100000, max_retries: 100000 }]
       load_assignment:
         cluster_name: checks
         endpoints:
@@ -154,9 +182,9 @@ static_resources:
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-          explicit_http_config: { http2_protocol_options: {} }
-      # By default, Envoy resends only three calls at a time.
-      circuit_breakers: { thresholds: [{ max_retries: 1024 }] }
+          # A node refuses further streams on a connection.
+          explicit_http_config: { http2_protocol_options: { max_concurrent_streams: 256 } }
+      circuit_breakers: *circuit_breakers
       # A node that is down or cannot reach the others is skipped. If fewer than half are left, as during an election,
       # Envoy uses all of them.
       health_checks:

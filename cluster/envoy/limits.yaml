@@ -8,4 +8,6 @@ descriptors:
     rate_limit: { unit: minute, requests_per_unit: 100 }
   - key: path
     value: /login
-    rate_limit: { unit: minute, requests_per_unit: 20 }
+    descriptors:
+      - key: masked_remote_address
+        rate_limit: { unit: minute, requests_per_unit: 20 }

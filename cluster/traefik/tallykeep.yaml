@@ -9,7 +9,7 @@ http:
     application:
       rule: PathPrefix(`/`)
       entryPoints: [web]
-      middlewares: [tallykeep]
+      middlewares: [in-flight, tallykeep]
       service: application
     # Before some requests to another site, a browser asks with OPTIONS whether it may. That is not counted.
     preflights:
@@ -17,6 +17,13 @@ http:
       entryPoints: [web]
       service: application
   middlewares:
+    # Each check takes two of nginx's worker_connections (512 by default), and one client must not use them up.
+    in-flight:
+      inFlightReq:
+        amount: 100
+        sourceCriterion:
+          # Depth 0 is the address that connects to Traefik. Behind a load balancer, set it to 1.
+          ipStrategy: { depth: 0, ipv6Subnet: 64 }
     tallykeep:
       forwardAuth:
         address: http://127.0.0.1:8079/

@@ -102,11 +102,3 @@ def proxies(setup: Setup) -> Iterator[dict[str, Proxy]]:
 def proxy(request: pytest.FixtureRequest, proxies: dict[str, Proxy]) -> Proxy:
     """Runs the test once with each proxy."""
     return proxies.get(request.param) or pytest.skip("nginx is not installed (Debian: nginx)")
-
-
-@pytest.fixture
-def unused_login(installed: InstalledCluster) -> None:
-    """Resets Envoy's limit for /login, which all clients share."""
-    # Charge first, because resetting a counter that does not exist fails.
-    for command in ("charge --cost=1", "reset"):
-        installed.run(*command.split(), "all", "--type", "web/path=%2Flogin")

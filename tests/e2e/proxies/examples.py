@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from email.message import Message
 from http.client import HTTPConnection
-from itertools import count
+from ipaddress import IPv4Network
 from pathlib import Path
 from socket import SO_LINGER, SOL_SOCKET
 from tempfile import TemporaryDirectory
@@ -28,7 +28,7 @@ CLUSTER = ROOT / "cluster"
 GUIDE = ROOT / "docs/guide"
 # Generates unused loopback addresses for clients. The proxies limit requests per client address, so
 # each new address starts with a full allowance.
-SOURCES = (f"127.0.1.{last}" for last in count(1))
+SOURCES = map(str, IPv4Network("127.0.128.0/17").hosts())
 
 ENVOY_OPTIONS = ("--disable-hot-restart", "--concurrency", "1", "--file-flush-interval-msec", "50")
 NGINX = (os.environ.get("NGINX", ""), "-p", ".", "-c", "nginx.conf")
@@ -103,6 +103,25 @@ EXAMPLES = {
     ),
 }
 
+# The address of a simulated load balancer. The proxy trusts X-Forwarded-For in requests from this
+# address (docs/guide/proxies.md). The tests use that header to simulate IPv6 clients, because
+# loopback has only one IPv6 address.
+OUTER = "127.0.2.1"
+CADDY_SERVERS = f"servers {{\ntrusted_proxies static {OUTER}\ntrusted_proxies_strict\n}}"
+BEHIND_OUTER = {
+    "nginx": [
+        ("listen 8080;", f"listen 8080; set_real_ip_from {OUTER}; real_ip_header X-Forwarded-For;")
+    ],
+    "caddy": [(":8080 {", f"{{\n{CADDY_SERVERS}\n}}\n:8080 {{")],
+    "traefik": [
+        ('":8088"', f'":8088"\n    forwardedHeaders: {{ trustedIPs: [{OUTER}] }}'),
+        ("trustForwardHeader: false", "trustForwardHeader: true"),
+        ("depth: 0", "depth: 1"),
+        ("set_real_ip_from", f"real_ip_recursive on; set_real_ip_from {OUTER}; set_real_ip_from"),
+    ],
+    "envoy": [("( +)use_remote_address: true", r"\g<0>\n\1xff_num_trusted_hops: 1")],
+}
+
 
 @dataclass(frozen=True)
 class Response:
@@ -167,6 +186,8 @@ class Proxy:
     # (port 8079 in the examples).
     adapter: str
     log: Path
+    # The process that connects to the nodes.
+    pid: int
 
 
 @contextmanager
@@ -214,7 +235,7 @@ def running(example: Example, setup: Setup, *changes: tuple[str, str]) -> Iterat
                     )
                 processes.append(process)
             wait_for(f"{command[0]} responds", is_ready)
-            yield Proxy(example, addresses[example.port], adapter, log)
+            yield Proxy(example, addresses[example.port], adapter, log, processes[0].pid)
         finally:
             for process in processes:
                 process.kill()

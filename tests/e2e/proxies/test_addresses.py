@@ -9,28 +9,11 @@ from itertools import product
 
 import pytest
 
-from examples import EXAMPLES, Response, Setup, running, send_request
+from examples import BEHIND_OUTER, EXAMPLES, OUTER, Response, Setup, running, send_request
 from tallykeep_testing.installed import InstalledCluster
 
-# The address of a simulated load balancer. The proxy trusts X-Forwarded-For in requests from this
-# address (docs/guide/proxies.md). The tests use that header to simulate IPv6 clients, because
-# loopback has only one IPv6 address.
-OUTER = "127.0.2.1"
-CADDY_SERVERS = f"servers {{\ntrusted_proxies static {OUTER}\ntrusted_proxies_strict\n}}"
-BEHIND_OUTER = {
-    "nginx": [
-        ("listen 8080;", f"listen 8080; set_real_ip_from {OUTER}; real_ip_header X-Forwarded-For;")
-    ],
-    "caddy": [(":8080 {", f"{{\n{CADDY_SERVERS}\n}}\n:8080 {{")],
-    "traefik": [
-        ('":8088"', f'":8088"\n    forwardedHeaders: {{ trustedIPs: [{OUTER}] }}'),
-        ("trustForwardHeader: false", "trustForwardHeader: true"),
-        ("set_real_ip_from", f"real_ip_recursive on; set_real_ip_from {OUTER}; set_real_ip_from"),
-    ],
-}
 
-
-@pytest.fixture(scope="module", params=BEHIND_OUTER)
+@pytest.fixture(scope="module", params=["nginx", "caddy", "traefik"])
 def name(request: pytest.FixtureRequest) -> str:
     return request.param
 

@@ -37,14 +37,13 @@ def channel(setup: Setup) -> Iterator[grpc.Channel]:
         yield channel
 
 
-@pytest.mark.usefixtures("unused_login")
 def test_envoy_request_denied_by_one_limit_is_not_counted_against_its_other_limits(
     channel: grpc.Channel,
 ) -> None:
     should_rate_limit = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
     address, login = (
         descriptor(("masked_remote_address", "10.0.0.1")),
-        descriptor(("path", "/login")),
+        descriptor(("path", "/login"), ("masked_remote_address", "10.0.0.1")),
     )
     unlimited = descriptor(("path", "/other"))
     request = RLS.RateLimitRequest(domain="web", descriptors=[address, unlimited, login])

@@ -14,7 +14,7 @@ from urllib.request import urlopen
 import grpc
 import pytest
 
-from examples import EXAMPLES, Proxy, Response, Setup, running, send_request
+from examples import BEHIND_OUTER, EXAMPLES, SOURCES, Proxy, Response, Setup, running, send_request
 from tallykeep_testing import BINARY
 from tallykeep_testing.cluster import Cluster, running_cluster
 from tallykeep_testing.http import send
@@ -351,22 +351,20 @@ def test_envoy_returns_429_over_budget_even_if_the_user_header_is_huge_or_not_as
             )
 
 
-@pytest.mark.usefixtures("unused_login")
-def test_envoy_example_counts_equivalent_login_urls_against_the_same_limit(
+def test_envoy_example_counts_equivalent_login_urls_against_one_limit_per_client(
     proxies: dict[str, Proxy], client: Client
 ) -> None:
     paths = ["/login?a", "//login", "/a/../login", "/%6Cogin", "/login;a", "/login/", "/LOGIN"]
     statuses = [client(proxies["envoy"].address, path).status for path in paths * 3]
     assert statuses == [200] * 20 + [429]
+    assert send_request(proxies["envoy"].address, "/login", source=next(SOURCES)).status == 200
 
 
 def test_envoy_example_counts_an_ipv6_prefix_as_one_client(setup: Setup) -> None:
     # Loopback has only one IPv6 address, so make Envoy trust X-Forwarded-For, and simulate other
     # client addresses with that header.
-    trusting = "use_remote_address: true\n                xff_num_trusted_hops: 1"
-    change = ("use_remote_address: true", trusting)
     addresses = ["2001:db8::1", "2001:db8::ffff:2", "2001:db8:0:1::1", "192.0.2.1", "192.0.2.2"]
-    with running(EXAMPLES["envoy"], setup, change) as proxy:
+    with running(EXAMPLES["envoy"], setup, *BEHIND_OUTER["envoy"]) as proxy:
         responses = [
             send_request(proxy.address, headers={"X-Forwarded-For": one}) for one in addresses
         ]
