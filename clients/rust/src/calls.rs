@@ -264,9 +264,9 @@ impl Calls {
             return Err(Error::unsent());
         }
         let response = self.nodes.send(transport, request, deadline).await;
-        // The failure of a request that has spent most of its time in the client's queue is no sign of an outage.
-        let is_late = left < self.timeout / 2;
-        if request.asks_for_decision && (response.is_ok() || !is_late) {
+        // The failure of a flood, or of a request that has spent most of its time in a queue, is no sign of an outage.
+        let is_conclusive = left >= self.timeout / 2 && request.lane < Lane::SomeIdentifiers;
+        if request.asks_for_decision && (response.is_ok() || is_conclusive) {
             lock(&self.outage).record(response.as_ref().err(), Instant::now());
         }
         response

@@ -182,7 +182,7 @@ export class Limiter {
       this.#outage = undefined;
       return reply;
     } catch (error) {
-      if (request.isLate || hasCode(error, "too_many_calls")) throw error;
+      if (request.isLate || request.isFlood || hasCode(error, "too_many_calls")) throw error;
       // An exceeded storage quota is reported immediately, and other checks may still succeed.
       const isOutage = isUndecided(error) && error.status !== 507;
       this.#outage = isOutage ? { error, untilMs: performance.now() + OUTAGE_MS } : undefined;

@@ -4,6 +4,7 @@ import { connect, createFetch } from "#transport";
 
 import { randomBytes, toHex } from "../util/bytes.js";
 import { parseReply, type Reply } from "../error.js";
+import { LANES } from "../limits/backlog.js";
 import { FailureLog } from "../util/failure-log.js";
 import { raceAbort } from "../util/platform.js";
 import { Call, type Node } from "./failover.js";
@@ -92,9 +93,10 @@ export class Cluster {
   }
 
   /** Sends a request with {@link sendNow}, after waiting in a queue if too many requests are in flight. */
-  send(request: WireRequest, lane = 0): Promise<WireResponse> {
+  send(request: WireRequest, lane = LANES.ordinary): Promise<WireResponse> {
     // A long poll bypasses the queue, because it would delay other requests past their deadlines.
     if (request.waitMs) return this.sendNow(request, performance.now() + this.settings.timeoutMs + request.waitMs);
+    request.isFlood = lane >= LANES.someIdentifiers;
     const key = `${request.method === "GET"} ${KIND.exec(request.path)?.[1]} ${lane}`;
     if (!this.#unbatched.has(key)) {
       this.#unbatched.set(key, new Queue(UNBATCHED, this.settings.timeoutMs, ([send], endMs) => send!(endMs)));

@@ -3,6 +3,7 @@
 import { once } from "node:events";
 import { Agent, request } from "node:https";
 import { Readable } from "node:stream";
+import { createSecureContext } from "node:tls";
 
 // Importing "undici" itself would replace the dispatcher of the program's own `fetch`.
 import buildConnector from "undici/lib/core/connect.js";
@@ -41,7 +42,8 @@ export function createFetch(ca: string): typeof fetch {
 export function connect(endpoint: string, { ca }: Settings): Transport {
   const { origin } = new URL(endpoint);
   const prefix = endpoint.slice(origin.length);
-  const open = buildConnector({ ca });
+  // Otherwise, each connection would build its own context, which is slow when a flood opens many.
+  const open = buildConnector({ secureContext: createSecureContext({ ca }) });
   const connecting = new Set<ReturnType<typeof open>>();
   const awaited = new Set<Promise<WireResponse>>();
   const pool = new Pool(origin, {

@@ -21,6 +21,8 @@ export interface WireRequest {
   mayBeApplied?: true;
   /** Whether most of the timeout had passed before the request was sent. A failure is then no sign of an outage. */
   isLate?: boolean;
+  /** Whether this is an unbatched call of a flooded identifier. It is hedged late, and starts no outage. */
+  isFlood?: boolean;
 }
 
 /** A node's HTTP response, with any status. */

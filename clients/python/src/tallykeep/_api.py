@@ -98,6 +98,8 @@ class Request(Generic[Result]):
     """Whether an attempt may have been applied, although it returned no result."""
     is_late: bool = False
     """Whether most of the timeout had passed in a queue. A failure is then no sign of an outage."""
+    is_flood: bool = False
+    """Set for an unbatched call of a flooded identifier. It hedges late, and starts no outage."""
     resend_s: float = 0.0
     """How long the request may be sent again, in addition to the client's timeout."""
     wait_s: float = 0.0

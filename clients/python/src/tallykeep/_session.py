@@ -270,6 +270,7 @@ class Session:
         if request.wait_s > 0:
             # A long poll takes no slot, because it would delay other requests past their deadlines.
             return await state.nodes.send(request, deadline_s + request.wait_s)
+        request.is_flood = lane >= SOME_IDENTIFIERS
         # Each kind has its own slots, so that a flood delays no other calls. While all nodes are
         # down, only a request that `settles` keeps its slot, and others must still fail at once.
         route = request.path.partition("?")[0].split("/")[1]
@@ -284,7 +285,7 @@ class Session:
         try:
             response = await self._send(request, deadline_s, lane)
         except OutageError as error:
-            if not request.is_late:
+            if not (request.is_late or request.is_flood):
                 self._outage, self._outage_until_s = copy_error(error), time.monotonic() + OUTAGE_S
                 # The checks that bypass the cluster are never sent.
                 self._outage._in_doubt = False
