@@ -69,7 +69,9 @@ case $suite in
   flood)
     npm_install clients/js
     install_python_client
-    pytest_in flood "$@"
+    profile=${TALLYKEEP_PROFILE:-dev}
+    scripts/cargo.sh build --locked --profile "$profile" --example flood
+    RUST_SHOP=$target/${profile/#dev/debug}/examples/flood pytest_in flood "$@"
     ;;
   queues)
     need valkey-server valkey-server=9.1.0

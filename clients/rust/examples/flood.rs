@@ -1,51 +1,52 @@
-//! Floods one identifier, for the flood test of `scripts/suite.sh flood`.
+//! Serves visitors and a paying customer during a flood of logins, for `scripts/suite.sh flood`.
 //!
-//! Usage: `flood ENDPOINTS IDENTIFIER STALL_S`. Makes 5,001 checks in 10 s against a limit of 100, and
-//! blocks once for `STALL_S` seconds. Prints the results as JSON.
+//! `tests/e2e/flood/shop.py` documents the input and the output.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tallykeep_client::{Check, Client, Limit};
+use serde_json::json;
+use tallykeep_client::{Check, Client, Cost, Decision, OnExpiry, Result};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+async fn log_in(client: Client, identifier: String) -> Result<Decision> {
+    client.check_all(&[Check::new(&identifier, "login")]).await
+}
+
+async fn serve(client: Client, name: String, round: u32) -> Result<bool> {
+    let visit = log_in(client.clone(), format!("{name} visitor {round}")).await?;
+    client.grant(&name, "api", &round.to_string(), ("calls", 10), None).await?;
+    let paid = client.check(Check::new(&name, "api")).await?;
+    let job = Check::new(&name, "api").cost(5);
+    let reserved = client.reserve(job, Duration::from_secs(60), OnExpiry::Release).await?;
+    reserved.reservation.expect("the customer has credits").commit(Cost::All(3)).await?;
+    Ok([visit, paid, reserved.decision].iter().all(|one| one.allowed && one.counted))
+}
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let arguments: Vec<_> = std::env::args().skip(1).collect();
-    let [endpoints, identifier, stall_s] = arguments.as_slice() else {
-        return Err("usage: flood ENDPOINTS IDENTIFIER STALL_S".into());
-    };
-    let stall = Duration::try_from_secs_f64(stall_s.parse()?)?;
-    let client = Client::new(endpoints.split(','))?;
-    let check = || {
-        let (client, identifier) = (client.clone(), identifier.clone());
-        tokio::spawn(async move {
-            let began = Instant::now();
-            let check = Check::new(&identifier, "login").limits(Limit::new(100, 600_000));
-            let decision = client.check(check).await;
-            (began.elapsed(), decision.ok().map(|decision| decision.allowed))
-        })
-    };
-
-    let (mut results, mut calls) = (vec![check().await?], Vec::new());
-    for round in 0..100 {
-        calls.extend((0..50).map(|_| check()));
-        if round == 30 {
-            tokio::task::yield_now().await;
-            std::thread::sleep(stall);
+async fn main() -> Result<()> {
+    let name = std::env::args().nth(1).expect("usage: flood NAME");
+    let client = Client::from_env()?;
+    // The shop has found the leader before the attack begins.
+    for _ in 0..3 {
+        log_in(client.clone(), format!("{name} early visitor")).await?;
+    }
+    let (mut attacks, mut rounds) = (JoinSet::new(), JoinSet::new());
+    for round in 0..60 {
+        for _ in 0..150 {
+            attacks.spawn(log_in(client.clone(), format!("{name} attacker")));
         }
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        rounds.spawn(serve(client.clone(), name.clone(), round));
+        sleep(Duration::from_millis(100)).await;
     }
-    for call in calls {
-        results.push(call.await?);
-    }
-
-    results.sort_unstable();
-    let count = |outcome| results.iter().filter(|(_, allowed)| *allowed == outcome).count();
-    let summary = serde_json::json!({
-        "allowed": count(Some(true)),
-        "denied": count(Some(false)),
-        "errors": count(None),
-        "p50_ms": results[results.len() / 2].0.as_millis(),
+    let attacks: Vec<_> = attacks.join_all().await.into_iter().collect::<Result<_>>()?;
+    let rounds: Vec<_> = rounds.join_all().await.into_iter().collect::<Result<_>>()?;
+    let report = json!({
+        "passed": attacks.iter().filter(|one| one.allowed).count(),
+        "overflowed": attacks.iter().any(|one| !one.counted),
+        "served": rounds.iter().filter(|is_served| **is_served).count(),
     });
-    println!("{summary}");
+    client.flush().await;
+    println!("{report}");
     Ok(())
 }

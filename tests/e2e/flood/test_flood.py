@@ -203,6 +203,7 @@ def reports(request, tmp_path_factory):
     selected = [
         (item.callspec.params["name"], item.callspec.params["client"])
         for item in request.session.items
+        if item.module is request.module
     ]
     return asyncio.run(run_all(selected, tmp_path_factory.mktemp("flood")))
 

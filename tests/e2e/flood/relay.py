@@ -1,0 +1,44 @@
+"""Puts an installed cluster at a distance from its clients."""
+
+import asyncio
+import contextlib
+import os
+import signal
+from unittest.mock import patch
+from urllib.parse import urlsplit
+
+from tallykeep_testing.ports import free_port
+
+
+class Relay:
+    """Listens at the nodes' announced addresses, so that no client can bypass its delay."""
+
+    def __init__(self, round_trip_s):
+        self.round_trip_s = round_trip_s
+        # The event loop does not protect tasks from garbage collection.
+        self.connections = []
+        self._port = free_port()
+
+    async def insert(self, cluster, stack):
+        """Moves each node to another port, and relays to it until `stack` is closed."""
+        for node, url in zip(cluster.ids, map(urlsplit, cluster.endpoints), strict=True):
+            cluster.signal(node, signal.SIGTERM)
+            server = await asyncio.start_server(self._serve, url.hostname, url.port, backlog=1024)
+            stack.callback(server.close)
+            with patch.dict(os.environ, TALLYKEEP__HTTP_LISTEN=f"{url.hostname}:{self._port}"):
+                await asyncio.to_thread(cluster.start, node)
+
+    async def _serve(self, reader, writer):
+        self.connections.append(asyncio.current_task())
+        host = writer.get_extra_info("sockname")[0]
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+            # TCP's handshake takes one round trip.
+            await asyncio.sleep(self.round_trip_s)
+            from_node, to_node = await asyncio.open_connection(host, self._port)
+            await asyncio.gather(self._copy(reader, to_node), self._copy(from_node, writer))
+
+    async def _copy(self, reader, writer):
+        with contextlib.closing(writer):
+            while data := await reader.read(65_536):
+                asyncio.get_running_loop().call_later(self.round_trip_s / 2, writer.write, data)
+            await asyncio.sleep(self.round_trip_s / 2)
