@@ -79,7 +79,7 @@ def flood_http1(proxy: Proxy, source: str, client: str, count: int = BURST) -> C
             with suppress(ConnectionError):
                 connection.sendall(request)
         for connection in connections:
-            with suppress(ConnectionError), HTTPResponse(connection) as response:
+            with suppress(ConnectionError), connection, HTTPResponse(connection) as response:
                 response.begin()
                 statuses[response.status] += 1
     return statuses
