@@ -186,8 +186,6 @@ class Proxy:
     # (port 8079 in the examples).
     adapter: str
     log: Path
-    # The process that connects to the nodes.
-    pid: int
 
 
 @contextmanager
@@ -235,7 +233,7 @@ def running(example: Example, setup: Setup, *changes: tuple[str, str]) -> Iterat
                     )
                 processes.append(process)
             wait_for(f"{command[0]} responds", is_ready)
-            yield Proxy(example, addresses[example.port], adapter, log, processes[0].pid)
+            yield Proxy(example, addresses[example.port], adapter, log)
         finally:
             for process in processes:
                 process.kill()

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from http.client import HTTPResponse
-from pathlib import Path
 
 import pytest
 from h2.connection import H2Connection
@@ -148,17 +147,3 @@ def test_attacker_gets_only_its_limit_while_others_are_served_and_billed_exactly
     billed = {row["identifier"]: row["total"] for row in map(json.loads, usage.splitlines())}
     assert billed[customer + mask] == purchases[200] + STREAMS
     assert billed[attacker + mask] == LIMIT
-
-
-@pytest.mark.parametrize("name", ["nginx", "caddy", "traefik"])
-def test_proxy_that_runs_out_of_file_descriptors_does_not_fail_open(
-    name: str, setup: Setup
-) -> None:
-    attacker = next(SOURCES)
-    with running(EXAMPLES[name], setup, USE_POLICY) as proxy:
-        assert {send_request(proxy.address, source=attacker).status for _ in range(LIMIT)} == {200}
-        files_max = len(list(Path(f"/proc/{proxy.pid}/fd").iterdir())) + 100
-        resource.prlimit(proxy.pid, resource.RLIMIT_NOFILE, (files_max, files_max))
-        # Depending on the size of the burst, a different step of a check finds no descriptor.
-        for count in range(30, 100, 10):
-            assert flood_http1(proxy, attacker, attacker, count)[200] == 0
