@@ -28,6 +28,8 @@ pub const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
 pub const PROPOSAL_QUEUE_MAX: usize = 16 * 1024;
 /// Maximum total size of the commands that wait on a node to be sent to the leader.
 pub const PROPOSAL_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// How far commands that exceed their client's bound may fill the queue, in percent. The rest is kept for other clients.
+pub const EXCESS_PERCENT_MAX: usize = 90;
 /// Maximum number of operations in one group.
 pub const GROUP_COMMANDS_MAX: usize = 1024;
 /// Maximum total size of the commands in one group. A single command may exceed it.

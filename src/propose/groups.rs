@@ -6,89 +6,59 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_raft::Node;
 use tallykeep_runtime::metrics::metrics;
 
 use super::Pending;
+use super::admission::{Backlog, Place};
 use super::callers::{Callers, queue_timeout_error};
 use super::forward::Forwarder;
 use super::window::Window;
-use crate::bounds::{
-    GROUP_BYTES_MAX, GROUP_COMMANDS_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
-};
+use crate::bounds::{GROUP_BYTES_MAX, GROUP_COMMANDS_MAX};
 
 /// Interval between checks for requests to reject, while the limit of groups in flight is reached.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The number and total size of the requests in this node's proposal queue.
-#[derive(Default)]
-struct Backlog {
-    requests: AtomicUsize,
-    bytes: AtomicUsize,
-}
-
-impl Backlog {
-    /// Reserves space for one request of `bytes` bytes. Returns `false` if the queue is full.
-    fn try_reserve(&self, bytes: usize) -> bool {
-        let requests = self.requests.fetch_add(1, Ordering::Relaxed);
-        let waiting = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let fits = requests < PROPOSAL_QUEUE_MAX && waiting + bytes <= PROPOSAL_QUEUE_BYTES_MAX;
-        if !fits {
-            self.release(1, bytes);
-        }
-        fits
-    }
-
-    /// Releases the space of this many requests and bytes.
-    fn release(&self, requests: usize, bytes: usize) {
-        self.requests.fetch_sub(requests, Ordering::Relaxed);
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-    }
-}
-
 /// The sending side of a [`Queue`].
 #[derive(Clone)]
 pub(super) struct QueueSender {
-    sender: mpsc::UnboundedSender<Pending>,
-    backlog: Arc<Backlog>,
+    sender: mpsc::UnboundedSender<Queued>,
+    pub(super) backlog: Arc<Backlog>,
 }
 
 impl QueueSender {
-    /// Queues a request. Fails if the queue is full, or this node is stopping.
-    pub(super) fn try_send(&self, pending: Pending) -> Result<()> {
-        if !self.backlog.try_reserve(pending.bytes) {
-            return Err(Error::overloaded("this node's queue is full"));
-        }
-        self.sender.send(pending).map_err(|_| Error::unavailable("this node is stopping"))
-    }
-
-    pub(super) fn request_count(&self) -> usize {
-        self.backlog.requests.load(Ordering::Relaxed)
-    }
-
-    /// Returns how full the queue is, in percent of its request limit or its byte limit, whichever is higher.
-    pub(super) fn fill_percent(&self) -> usize {
-        let bytes = self.backlog.bytes.load(Ordering::Relaxed);
-        (self.request_count() * 100 / PROPOSAL_QUEUE_MAX)
-            .max(bytes * 100 / PROPOSAL_QUEUE_BYTES_MAX)
+    /// Queues a request, once its client may. Fails if the queue is full, the request's deadline passes first, the quorum is
+    /// lost, or this node is stopping.
+    pub(super) async fn send(
+        &self,
+        pending: Pending,
+        check_quorum: impl Fn() -> Result<()>,
+    ) -> Result<()> {
+        let admission = self.backlog.admit(pending.command.weight(), pending.bytes);
+        let admitted = timeout_at(pending.deadline, admission).await;
+        // Otherwise the queue would reject only one group of a client's waiting requests in each `EXPIRY_INTERVAL`.
+        check_quorum()?;
+        let place = admitted.map_err(|_| queue_timeout_error())??;
+        self.sender.send((pending, place)).map_err(|_| Error::unavailable("this node is stopping"))
     }
 }
 
+/// A request, which keeps its place in the backlog until it joins a group or is rejected.
+type Queued = (Pending, Place);
+
 /// The requests that wait on this node, in order.
 pub(super) struct Queue {
-    /// New requests. `backlog` bounds their number and size.
-    arriving: mpsc::UnboundedReceiver<Pending>,
+    /// New requests. The sender's backlog bounds their number and size.
+    arriving: mpsc::UnboundedReceiver<Queued>,
     /// Requests that were received, but are not in a group yet.
-    waiting: VecDeque<Pending>,
-    backlog: Arc<Backlog>,
+    waiting: VecDeque<Queued>,
     group_bytes_max: usize,
 }
 
@@ -116,15 +86,14 @@ impl Queue {
     /// Creates a queue whose groups have at most `group_bytes_max` bytes, unless they contain only one command.
     pub(super) fn new(group_bytes_max: usize) -> (QueueSender, Self) {
         let (sender, arriving) = mpsc::unbounded_channel();
-        let backlog = Arc::default();
-        let sender = QueueSender { sender, backlog: Arc::clone(&backlog) };
-        (sender, Self { arriving, waiting: VecDeque::new(), backlog, group_bytes_max })
+        let sender = QueueSender { sender, backlog: Backlog::new(group_bytes_max) };
+        (sender, Self { arriving, waiting: VecDeque::new(), group_bytes_max })
     }
 
     /// Waits for a request, and groups it with the other queued requests, up to the size limits. Rejects requests
     /// that cannot be sent. Returns `None` once the queue is closed.
     async fn next_group(&mut self, check_quorum: impl Fn() -> Result<()>) -> Option<Vec<Pending>> {
-        let first = match self.waiting.pop_front() {
+        let (first, _) = match self.waiting.pop_front() {
             Some(first) => first,
             None => self.arriving.recv().await?,
         };
@@ -133,17 +102,16 @@ impl Queue {
         let mut group = vec![first];
         while operations < GROUP_COMMANDS_MAX {
             let next = self.waiting.pop_front().or_else(|| self.arriving.try_recv().ok());
-            let Some(next) = next else { break };
+            let Some((next, place)) = next else { break };
             let more = next.command.weight();
             if bytes + next.bytes > self.group_bytes_max || operations + more > GROUP_COMMANDS_MAX {
-                self.waiting.push_front(next);
+                self.waiting.push_front((next, place));
                 break;
             }
             bytes += next.bytes;
             operations += more;
             group.push(next);
         }
-        self.backlog.release(group.len(), bytes);
         let now = Instant::now();
         let quorum = check_quorum();
         Some(
@@ -158,21 +126,21 @@ impl Queue {
     async fn reject_unsendable(&mut self, check_quorum: impl Fn() -> Result<()>) -> Infallible {
         loop {
             sleep(EXPIRY_INTERVAL).await;
-            while let Ok(pending) = self.arriving.try_recv() {
-                self.waiting.push_back(pending);
+            while let Ok(queued) = self.arriving.try_recv() {
+                self.waiting.push_back(queued);
             }
             let now = Instant::now();
             let quorum = check_quorum();
-            if self.waiting.iter().all(|pending| check_sendable(pending, now, &quorum).is_ok()) {
+            if self.waiting.iter().all(|(pending, _)| check_sendable(pending, now, &quorum).is_ok())
+            {
                 continue;
             }
             let waiting = std::mem::take(&mut self.waiting).into_iter();
-            let still_waiting = waiting.filter_map(|pending| {
+            let still_waiting = waiting.filter_map(|(pending, place)| {
                 if check_sendable(&pending, now, &quorum).is_ok() {
-                    return Some(pending);
+                    return Some((pending, place));
                 }
-                self.backlog.release(1, pending.bytes);
-                keep_if_sendable(pending, now, &quorum)
+                keep_if_sendable(pending, now, &quorum).map(|pending| (pending, place))
             });
             self.waiting = still_waiting.collect();
         }
@@ -205,10 +173,7 @@ mod tests {
     use tallykeep_machine::Command;
 
     use super::*;
-
-    fn size(backlog: &Backlog) -> (usize, usize) {
-        (backlog.requests.load(Ordering::Relaxed), backlog.bytes.load(Ordering::Relaxed))
-    }
+    use crate::run_for_client;
 
     #[tokio::test(start_paused = true)]
     async fn a_queued_request_times_out_while_an_earlier_proposal_is_in_flight() {
@@ -222,7 +187,7 @@ mod tests {
             let deadline = since + Duration::from_secs(seconds);
             let command = Command::Raise { version: 1 };
             let pending = Pending { command, bytes: 10, reply, since, deadline, traced: None };
-            sender.try_send(pending).unwrap();
+            sender.send(pending, || Ok(())).await.unwrap();
             receivers.push(receiver);
         }
         let second = receivers.pop().unwrap();
@@ -231,10 +196,10 @@ mod tests {
             result = second => assert_eq!(result.unwrap().unwrap_err().code.as_str(), "overloaded"),
         }
         assert!(since.elapsed() <= Duration::from_secs(1) + EXPIRY_INTERVAL);
-        assert_eq!(size(&sender.backlog), (1, 10));
+        assert_eq!(sender.backlog.request_count(), 1);
         assert!(receivers[0].try_recv().is_err(), "the first request has not timed out");
         let group = queue.next_group(|| Ok(())).await.unwrap();
-        assert_eq!((group.len(), size(&sender.backlog)), (1, (0, 0)));
+        assert_eq!((group.len(), sender.backlog.request_count()), (1, 0));
         assert!(queue.next_group(|| Ok(())).now_or_never().is_none());
     }
 
@@ -248,22 +213,33 @@ mod tests {
             let command = Command::Raise { version: 1 };
             let deadline = since + timeout;
             let pending = Pending { command, bytes: 10, reply, since, deadline, traced: None };
-            sender.try_send(pending).unwrap();
+            sender.send(pending, || Ok(())).await.unwrap();
             assert!(queue.next_group(|| Err(error.clone())).await.unwrap().is_empty());
             assert_eq!(receiver.await.unwrap().unwrap_err(), error);
-            assert_eq!(size(&sender.backlog), (0, 0));
+            assert_eq!(sender.backlog.request_count(), 0);
         }
     }
 
-    #[test]
-    fn the_proposal_backlog_is_bounded_in_requests_and_bytes() {
-        let backlog = Backlog::default();
-        assert!(!backlog.try_reserve(PROPOSAL_QUEUE_BYTES_MAX + 1));
-        assert!(backlog.try_reserve(PROPOSAL_QUEUE_BYTES_MAX));
-        assert!(!backlog.try_reserve(1));
-        backlog.release(1, PROPOSAL_QUEUE_BYTES_MAX);
-        assert!((0..PROPOSAL_QUEUE_MAX).all(|_| backlog.try_reserve(1)));
-        assert!(!backlog.try_reserve(1));
-        assert_eq!(size(&backlog), (PROPOSAL_QUEUE_MAX, PROPOSAL_QUEUE_MAX));
+    #[tokio::test(start_paused = true)]
+    async fn request_waits_for_one_group_of_a_flooding_client_whose_excess_follows() {
+        let (sender, mut queue) = Queue::new(GROUP_BYTES_MAX);
+        let mut receivers = Vec::new();
+        for client in [1, 1, 1, 1, 2] {
+            let (reply, receiver) = oneshot::channel();
+            receivers.push(receiver);
+            let since = Instant::now();
+            let deadline = since + Duration::from_secs(3);
+            let command = Command::Raise { version: client };
+            let pending =
+                Pending { command, bytes: GROUP_BYTES_MAX, reply, since, deadline, traced: None };
+            let sender = sender.clone();
+            let send = async move { sender.send(pending, || Ok(())).await };
+            tokio::spawn(run_for_client([client; 16], send));
+            tokio::task::yield_now().await;
+        }
+        for client in [1, 2, 1, 1, 1] {
+            let group = queue.next_group(|| Ok(())).await.unwrap();
+            assert_eq!(group[0].command, Command::Raise { version: client });
+        }
     }
 }

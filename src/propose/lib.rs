@@ -8,7 +8,7 @@
 //!
 //! The requests that wait on a node become a group, the groups that wait on the leader become a batch, and a batch
 //! becomes one log entry. While one group or batch is in flight, the next fills, and `window.rs` decides when it is
-//! sent. Every queue is bounded, and rejects requests when it is full.
+//! sent. Every queue is bounded, and rejects requests when it is full. `admission.rs` keeps one client from filling it.
 //!
 //! Batches of audit entries are *bulk*. They have their own queue on each node, and the leader admits one group of
 //! them at a time, so a check waits for at most one.
@@ -17,6 +17,7 @@
 //! The state machine applies it only once. Each caller gets a result by its own deadline.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+mod admission;
 pub mod bounds;
 mod callers;
 pub mod calls;
@@ -39,6 +40,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+pub use admission::run_for_client;
 pub use file::NodeFile;
 pub use leader::{LeaderQueue, SubmitError};
 pub use top_k::{Denials, LimiterDenials};
@@ -255,7 +257,8 @@ impl Proposer {
         let since = Instant::now();
         let traced = tallykeep_trace::current();
         let deadline = deadline::current() - DEADLINE_MARGIN;
-        queue.try_send(Pending { command, bytes, reply, since, deadline, traced })?;
+        let pending = Pending { command, bytes, reply, since, deadline, traced };
+        queue.send(pending, || self.node.check_quorum()).await?;
         // No timer is needed here, because the queue or the group replies by the deadline.
         let outcome = outcome.await.unwrap_or_else(|_| Err(Error::unknown_outcome()))?;
         observe::count_checks(&outcome);
@@ -264,7 +267,7 @@ impl Proposer {
 
     /// Returns how full this node's fuller queue is, in percent of its request limit or its byte limit, whichever is higher.
     pub fn queue_fill_percent(&self) -> usize {
-        self.queue.fill_percent().max(self.bulk_queue.fill_percent())
+        self.queue.backlog.fill_percent().max(self.bulk_queue.backlog.fill_percent())
     }
 
     /// Returns how long the oldest expired data has waited for removal, and updates the gauge for it. Returns 0 unless
@@ -278,7 +281,7 @@ impl Proposer {
 
     /// Updates the gauges for this node's queue and for reservations.
     pub fn update_gauges(&self) {
-        let requests = self.queue.request_count() + self.bulk_queue.request_count();
+        let requests = self.queue.backlog.request_count() + self.bulk_queue.backlog.request_count();
         gauges().queue_requests.set(i64::try_from(requests).unwrap_or(i64::MAX));
         observe::update_reservation_gauges(&self.node);
     }

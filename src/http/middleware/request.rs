@@ -108,6 +108,7 @@ impl RequestPipeline {
             (response, FORBIDDEN_ITEMS.with(Cell::get))
         };
         let responding = FORBIDDEN_ITEMS.scope(Cell::new(0), responding);
+        let responding = tallykeep_propose::run_for_client(client.to_bytes(), responding);
         let (mut response, forbidden_items) = deadline::scope(id.scope(responding)).await;
         if let Some(guard) = guard {
             let login = || failed.unwrap_or_else(|| Login::from_bearer(bearer.as_deref()));

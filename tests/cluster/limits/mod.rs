@@ -4,6 +4,7 @@ mod billing;
 mod confirmations;
 mod credits;
 mod decisions;
+mod fairness;
 mod idempotency;
 mod input;
 mod policies;
