@@ -21,7 +21,7 @@ pub(crate) struct Backlog {
     /// How many calls of a queue can be in flight. A type or an identifier with more is flooded.
     capacity: usize,
     hasher: RandomState,
-    /// The number of checks, by the hash of a type or of an identifier.
+    /// The number of checks, by the hash of a type, or of a type and an identifier.
     counts: Mutex<HashMap<u64, usize>>,
 }
 
@@ -39,7 +39,7 @@ impl Backlog {
 
     pub(crate) fn add(&self, checks: &[Check<'_>]) -> Waiting<'_> {
         let hash = |one: &Check<'_>| {
-            [self.hasher.hash_one(one.type_), self.hasher.hash_one(&one.identifier)]
+            [self.hasher.hash_one(one.type_), self.hasher.hash_one((one.type_, &one.identifier))]
         };
         let keys: Vec<_> = checks.iter().map(hash).collect();
         let mut counts = lock(&self.counts);

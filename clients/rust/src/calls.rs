@@ -263,11 +263,16 @@ impl Calls {
         if left < LEFT_MIN.min(self.timeout / 5) {
             return Err(Error::unsent());
         }
+        if !request.asks_for_decision {
+            return self.nodes.send(transport, request, deadline).await;
+        }
+        lock(&self.outage).begin_request(Instant::now());
         let response = self.nodes.send(transport, request, deadline).await;
-        // The failure of a flood, or of a request that has spent most of its time in a queue, is no sign of an outage.
+        // A flood, or a request that has spent most of its time in a queue, can also fail in a healthy cluster.
         let is_conclusive = left >= self.timeout / 2 && request.lane < Lane::SomeIdentifiers;
-        if request.asks_for_decision && (response.is_ok() || is_conclusive) {
-            lock(&self.outage).record(response.as_ref().err(), Instant::now());
+        let mut outage = lock(&self.outage);
+        if response.is_ok() || is_conclusive || outage.is_silent(self.timeout, Instant::now()) {
+            outage.record(response.as_ref().err(), Instant::now());
         }
         response
     }

@@ -194,7 +194,9 @@ impl Nodes {
             // A slow or frozen standby must not delay the retries at the voters.
             _ if current.is_standby => return Duration::ZERO,
             // Hedging soon would multiply a flood.
-            Hedge::Soon if request.lane >= Lane::SomeIdentifiers => self.late_hedge_delay,
+            Hedge::Soon if request.lane >= Lane::SomeIdentifiers => {
+                self.late_hedge_delay.min(left / 2)
+            }
             Hedge::Soon => HEDGE_DELAY + (*lock(&self.latency) * 2).min(DISTANCE_MAX).min(left / 4),
             Hedge::Late if request.wait.is_zero() => self.late_hedge_delay,
             // A long poll does not rely on a node that has failed. Otherwise, polls would alternate between two silent
