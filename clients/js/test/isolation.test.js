@@ -67,6 +67,27 @@ test("a call that fails after most of its time in the queue starts no outage", O
   assert.ok((await client.check(login("customer"))).counted);
 });
 
+test("a flood starts an outage once the cluster has decided nothing for a timeout", OPTIONS, async (t) => {
+  const advance = stopClock(t);
+  const { client, held } = await setUp(t);
+  const attack = () => client.checkAll({ checks: [login("attacker")] });
+  for (let index = 0; index < 64; index++) void attack();
+  await waitFor("the ordinary lane is full", () => held.length === 64);
+  const excess = attack();
+  const response = await waitFor("the excess is sent", () => held[64]);
+  advance(TIMEOUT_MS);
+  fail(response);
+  assert.ok((await excess).allowed);
+  assert.ok(!(await client.check(login("customer"))).counted);
+});
+
+test("a flood does not delay its identifier's calls of another type", OPTIONS, async (t) => {
+  const { client, held } = await setUp(t);
+  for (let index = 0; index < 200; index++) void client.checkAll({ checks: [login("attacker"), login("alice")] });
+  await waitFor("the flood is in flight", () => held.length === 128);
+  assert.ok((await client.checkAll({ checks: [{ ...login("alice"), type: "api" }] })).counted);
+});
+
 test("a client that knows the distance to the leader does not hedge", OPTIONS, async (t) => {
   const leader = await startFakeNode(t, async (_, response) => {
     await sleep(300);

@@ -95,6 +95,39 @@ def test_call_that_fails_after_most_of_its_time_in_the_queue_starts_no_outage(
     asyncio.run(run())
 
 
+def test_flood_starts_an_outage_once_the_cluster_has_decided_nothing_for_a_timeout(
+    nodes: Nodes,
+) -> None:
+    (node,) = nodes(lambda reply, _: reply.hang())
+
+    async def run() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=0.5) as client:
+            calls = [asyncio.create_task(FLOODS["atomic"](client, "")) for _ in range(5)]
+            await asyncio.sleep(0)
+            # The calls of the ordinary lane would start the outage themselves.
+            for call in calls[:4]:
+                call.cancel()
+            assert (await calls[4]).allowed
+
+    asyncio.run(run())
+
+
+def test_identifier_is_flooded_only_under_the_type_of_the_flood(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = nodes(lambda reply, _: reply.hang())
+
+    async def run() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            types = ["login"] * 5 + ["api"]
+            calls = asyncio.gather(*[client.check("alice", one, limits=LIMITS) for one in types])
+            await asyncio.sleep(0)
+            advance_clock(monkeypatch, 59.5)
+            assert [one.allowed for one in await calls] == [True] * 4 + [False, True]
+
+    asyncio.run(run())
+
+
 def test_client_keeps_its_connection_to_a_distant_leader(connect: Connect) -> None:
     def respond_late(reply: Reply, _: ReceivedRequest) -> None:
         time.sleep(0.3)

@@ -21,7 +21,7 @@ export class Backlog {
     let identifiers = 0;
     for (const { type, identifier } of checks) {
       if (adjust(this.#types, type, 1) > this.capacity) types += 1;
-      if (adjust(this.#identifiers, identifier, 1) > this.capacity) identifiers += 1;
+      if (adjust(this.#identifiers, `${type}\n${identifier}`, 1) > this.capacity) identifiers += 1;
     }
     if (identifiers === 0) return types === 0 ? LANES.ordinary : LANES.sameType;
     return identifiers < checks.length ? LANES.someIdentifiers : LANES.allIdentifiers;
@@ -30,7 +30,7 @@ export class Backlog {
   remove(checks: readonly Check[]): void {
     for (const { type, identifier } of checks) {
       adjust(this.#types, type, -1);
-      adjust(this.#identifiers, identifier, -1);
+      adjust(this.#identifiers, `${type}\n${identifier}`, -1);
     }
   }
 }

@@ -95,6 +95,8 @@ export class Limiter {
   /** The current outage and the error that caused it. Undefined if the last request got a decision. */
   #outage: { error: unknown; untilMs: number } | undefined;
   #nextProbeMs = 0;
+  /** When the first request since the last decision was made. */
+  #waitingSinceMs = Infinity;
 
   constructor(readonly route: BindingRoute) {
     this.fallback = new Fallback(route);
@@ -177,12 +179,15 @@ export class Limiter {
 
   /** Awaits a response, and records whether the request starts or ends an outage. */
   async #observe(request: WireRequest, response: Promise<WireResponse>): Promise<Reply> {
+    this.#waitingSinceMs = Math.min(this.#waitingSinceMs, performance.now());
     try {
       const reply = parseReply(await response);
       this.#outage = undefined;
+      this.#waitingSinceMs = Infinity;
       return reply;
     } catch (error) {
-      if (request.isLate || request.isFlood || hasCode(error, "too_many_calls")) throw error;
+      const isSilent = performance.now() >= this.#waitingSinceMs + this.route.cluster.settings.timeoutMs;
+      if (((request.isLate || request.isFlood) && !isSilent) || hasCode(error, "too_many_calls")) throw error;
       // An exceeded storage quota is reported immediately, and other checks may still succeed.
       const isOutage = isUndecided(error) && error.status !== 507;
       this.#outage = isOutage ? { error, untilMs: performance.now() + OUTAGE_MS } : undefined;

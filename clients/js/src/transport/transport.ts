@@ -19,9 +19,9 @@ export interface WireRequest {
   readonly signal?: AbortSignal | undefined;
   /** Set once any attempt has ended without showing whether the cluster has applied the request. */
   mayBeApplied?: true;
-  /** Whether most of the timeout had passed before the request was sent. A failure is then no sign of an outage. */
+  /** Whether most of the timeout had passed before the request was sent. Its failure alone starts no outage. */
   isLate?: boolean;
-  /** Whether this is an unbatched call of a flooded identifier. It is hedged late, and starts no outage. */
+  /** Whether this is an unbatched call of a flooded identifier. It is hedged late, and alone starts no outage. */
   isFlood?: boolean;
 }
 

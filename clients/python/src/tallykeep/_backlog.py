@@ -17,15 +17,16 @@ class Backlog:
         more is flooded.
         """
         self._capacity = capacity
-        self._types: dict[str | None, int] = {}
-        self._identifiers: dict[str | None, int] = {}
+        self._types: dict[object, int] = {}
+        self._identifiers: dict[object, int] = {}
 
     def add(self, checks: Sequence[ValidCheck]) -> int:
         """Adds the checks of a call, and returns its lane."""
         types = identifiers = 0
         for check in checks:
             types += _adjust(self._types, check.type, 1) > self._capacity
-            identifiers += _adjust(self._identifiers, check.identifier, 1) > self._capacity
+            name = check.type, check.identifier
+            identifiers += _adjust(self._identifiers, name, 1) > self._capacity
         if identifiers == 0:
             return ORDINARY if types == 0 else SAME_TYPE
         return SOME_IDENTIFIERS if identifiers < len(checks) else ALL_IDENTIFIERS
@@ -33,10 +34,10 @@ class Backlog:
     def remove(self, checks: Sequence[ValidCheck]) -> None:
         for check in checks:
             _adjust(self._types, check.type, -1)
-            _adjust(self._identifiers, check.identifier, -1)
+            _adjust(self._identifiers, (check.type, check.identifier), -1)
 
 
-def _adjust(counts: dict[str | None, int], name: str | None, change: int) -> int:
+def _adjust(counts: dict[object, int], name: object, change: int) -> int:
     count = counts[name] = counts.get(name, 0) + change
     if count == 0:
         del counts[name]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import random
 import time
@@ -98,6 +99,8 @@ class Session:
         self._outage: OutageError | None = None
         self._outage_until_s = 0.0
         self._probe_after_s = 0.0
+        # When the first request since the last decision was made.
+        self._waiting_since_s = math.inf
 
     async def close(self) -> None:
         """Ends open blocks, and waits for settlements. Then fails all calls, now and later."""
@@ -168,6 +171,7 @@ class Session:
             finally:
                 loop.direct_io.release()
         if response is not None:
+            self._waiting_since_s = math.inf
             return self._to_decision(check, request.read(response)[0])
         if request.failed is not None:
             return _loop.run(self._check_alone(check, request, deadline_s, ORDINARY))
@@ -282,16 +286,19 @@ class Session:
         self, request: Request[Result], deadline_s: float | None, lane: int = ORDINARY
     ) -> Result:
         """Like :meth:`execute`, but also notes whether the cluster has an outage."""
+        self._waiting_since_s = min(self._waiting_since_s, time.monotonic())
         try:
             response = await self._send(request, deadline_s, lane)
         except OutageError as error:
-            if not (request.is_late or request.is_flood):
+            is_silent = time.monotonic() >= self._waiting_since_s + self.timeout_s
+            is_conclusive = is_silent or not (request.is_late or request.is_flood)
+            if is_conclusive and error.code != "too_many_calls":
                 self._outage, self._outage_until_s = copy_error(error), time.monotonic() + OUTAGE_S
                 # The checks that bypass the cluster are never sent.
                 self._outage._in_doubt = False
             error._in_doubt |= request.in_doubt
             raise
-        self._outage = None
+        self._outage, self._waiting_since_s = None, math.inf
         return request.read(response)
 
     async def _reserve(
