@@ -21,6 +21,11 @@ const OPTIONS = {
   bodyTimeout: 0,
   maxResponseSize: RESPONSE_BYTES_MAX,
 };
+/**
+ * How many attempts at a node may open a TLS connection at once. The others wait for a connection, because the
+ * handshakes of a burst would block the event loop until its calls time out.
+ */
+const HANDSHAKES_MAX = 4;
 
 /**
  * Returns the subset of `fetch` that the `fetch` transport uses, which trusts only the CA certificates in a PEM text.
@@ -56,43 +61,61 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
       connecting.add(socket);
     },
   });
+  const spareMax = origin.startsWith("https:") ? HANDSHAKES_MAX : Infinity;
+  /** The functions that dispatch the awaited attempts that the pool does not have yet. */
+  const waiting = new Set<() => void>();
+  const dispatchWaiting = () => {
+    for (const dispatch of waiting) {
+      if (awaited.size - waiting.size >= pool.stats.connected + spareMax) return;
+      waiting.delete(dispatch);
+      dispatch();
+    }
+  };
+  pool.on("connect", () => setImmediate(dispatchWaiting));
   return ({ method, path, headers, body = null }) => {
     let isCancelled = false;
     let abort: (() => void) | undefined;
+    let dispatch!: () => void;
     const result = new Promise<WireResponse>((resolve, reject) => {
       const chunks: Buffer[] = [];
       let status = 0;
       let fields: Buffer[] = [];
-      pool.dispatch(
-        { method: method as "POST", path: prefix + path, headers, body },
-        {
-          onConnect(abortRequest) {
-            abort = abortRequest;
-            if (isCancelled) abort();
+      dispatch = () =>
+        pool.dispatch(
+          { method: method as "POST", path: prefix + path, headers, body },
+          {
+            onConnect(abortRequest) {
+              abort = abortRequest;
+              if (isCancelled) abort();
+            },
+            onHeaders(statusCode, rawHeaders) {
+              status = statusCode;
+              fields = rawHeaders;
+              return true;
+            },
+            onData(chunk) {
+              chunks.push(chunk);
+              return true;
+            },
+            onComplete() {
+              const text = (chunks.length === 1 ? chunks[0]! : Buffer.concat(chunks)).toString();
+              resolve({ status, text, header: (name) => findHeader(fields, name) });
+            },
+            onError: reject,
           },
-          onHeaders(statusCode, rawHeaders) {
-            status = statusCode;
-            fields = rawHeaders;
-            return true;
-          },
-          onData(chunk) {
-            chunks.push(chunk);
-            return true;
-          },
-          onComplete() {
-            const text = (chunks.length === 1 ? chunks[0]! : Buffer.concat(chunks)).toString();
-            resolve({ status, text, header: (name) => findHeader(fields, name) });
-          },
-          onError: reject,
-        },
-      );
+        );
     });
     const end = () => {
       awaited.delete(result);
+      waiting.delete(dispatch);
+      // The pool frees a connection only after the current turn of the event loop.
+      if (waiting.size > 0) setImmediate(dispatchWaiting);
       // A socket that is still connecting keeps the process alive, even after `unref`.
       if (awaited.size === 0) for (const socket of connecting) socket.destroy(new Error("no longer needed"));
     };
     awaited.add(result);
+    waiting.add(dispatch);
+    dispatchWaiting();
     result.then(end, end);
     const cancel = () => {
       isCancelled = true;
