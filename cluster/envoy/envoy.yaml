@@ -76,6 +76,9 @@ static_resources:
                       always_consume_default_token_bucket: false
                       response_headers_to_add:
                         - header: { key: retry-after, value: "1" }
+                        - header: { key: access-control-allow-origin, value: "%REQ(origin)%" }
+                        - header: { key: access-control-allow-credentials, value: "true" }
+                        - header: { key: access-control-expose-headers, value: retry-after }
                   - name: envoy.filters.http.ratelimit
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit

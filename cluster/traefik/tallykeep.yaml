@@ -17,7 +17,8 @@ http:
       entryPoints: [web]
       service: application
   middlewares:
-    # Each check takes two of nginx's worker_connections (512 by default), and one client must not use them up.
+    # Each check takes two of nginx's worker_connections, and one client must not use them up.
+    # This 429 has no CORS headers, because Traefik would add them to the application's responses as well.
     in-flight:
       inFlightReq:
         amount: 100

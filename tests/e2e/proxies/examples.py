@@ -21,6 +21,7 @@ import pytest
 
 from tallykeep_testing import ROOT
 from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.markdown import code_spans
 from tallykeep_testing.ports import free_ports
 from tallykeep_testing.wait import wait_for
 
@@ -32,16 +33,18 @@ SOURCES = map(str, IPv4Network("127.0.128.0/17").hosts())
 
 ENVOY_OPTIONS = ("--disable-hot-restart", "--concurrency", "1", "--file-flush-interval-msec", "50")
 NGINX = (os.environ.get("NGINX", ""), "-p", ".", "-c", "nginx.conf")
+FILE_LIMIT, CONNECTION_LIMIT = code_spans((GUIDE / "proxies.md").read_text(), "worker_")
 # Stands in for a distribution's nginx.conf, with all paths inside the test's directory.
-NGINX_CONF = """
+NGINX_CONF = f"""
 daemon off; master_process off; pid nginx.pid; error_log stderr notice;
-events {}
-http {
+{FILE_LIMIT}
+events {{ {CONNECTION_LIMIT} }}
+http {{
     access_log off;
     client_body_temp_path 1; proxy_temp_path 2;
     fastcgi_temp_path 3; uwsgi_temp_path 4; scgi_temp_path 5;
     include cluster/nginx/tallykeep.conf;
-}
+}}
 """
 
 
@@ -201,15 +204,18 @@ def running(example: Example, setup: Setup, *changes: tuple[str, str]) -> Iterat
     def actual(port: re.Match[str]) -> str:
         return addresses.get(int(port[0]), port[0]).rpartition(":")[2]
 
+    def apply_changes(text: str) -> str:
+        for change in changes:
+            text = re.sub(*change, text)
+        return text
+
     with TemporaryDirectory(prefix="tallykeep-proxy-") as folder:
         log = Path(folder, "log")
-        Path(folder, "nginx.conf").write_text(NGINX_CONF)
+        Path(folder, "nginx.conf").write_text(apply_changes(NGINX_CONF))
         for name in EXAMPLES:
             Path(folder, "cluster", name).mkdir(parents=True)
             for file in (CLUSTER / name).iterdir():
-                text = file.read_text()
-                for change in changes:
-                    text = re.sub(*change, text)
+                text = apply_changes(file.read_text())
                 text = setup.fill_in(re.sub(r"\b\d{4}\b", actual, text))
                 text = text.replace("/var/log/nginx/tallykeep.log", str(log))
                 Path(folder, "cluster", name, file.name).write_text(text)

@@ -17,6 +17,7 @@ from h2.events import ResponseReceived
 
 from examples import (
     BEHIND_OUTER,
+    CONNECTION_LIMIT,
     EXAMPLES,
     OUTER,
     SOURCES,
@@ -107,6 +108,13 @@ def flood_http2(proxy: Proxy, source: str, client: str) -> Counter[int]:
     return statuses
 
 
+def start_request(proxy: Proxy, source: str) -> socket.socket:
+    """Opens a connection, and leaves its request headers unfinished."""
+    connection = connect(proxy, source)
+    connection.sendall(b"GET / HTTP/1.1\r\n")
+    return connection
+
+
 @pytest.mark.parametrize("balancer", [None, OUTER], ids=["direct", "balanced"])
 @pytest.mark.parametrize(
     ("name", "flood"),
@@ -147,3 +155,42 @@ def test_attacker_gets_only_its_limit_while_others_are_served_and_billed_exactly
     billed = {row["identifier"]: row["total"] for row in map(json.loads, usage.splitlines())}
     assert billed[customer + mask] == purchases[200] + STREAMS
     assert billed[attacker + mask] == LIMIT
+
+
+def test_nginx_serves_visitors_beside_unfinished_requests_and_soon_closes_those(
+    setup: Setup,
+) -> None:
+    attacker = next(SOURCES)
+    with running(EXAMPLES["nginx"], setup) as proxy, ExitStack() as stack:
+        held = [stack.enter_context(start_request(proxy, attacker)) for _ in range(1000)]
+        assert send_request(proxy.address, source=next(SOURCES)).status == 200
+        held[-1].settimeout(20)
+        assert held[-1].recv(1) == b""
+
+
+def test_nginx_does_not_fail_open_when_its_default_connections_run_out(setup: Setup) -> None:
+    attacker = next(SOURCES)
+    # Without `keepalive`, each check needs a new connection to a node, as it does in a burst.
+    removal = (f"{CONNECTION_LIMIT}|client_header_timeout .*|keepalive .*", "")
+    with running(EXAMPLES["nginx"], setup, USE_POLICY, removal) as proxy, ExitStack() as stack:
+        assert flood_http1(proxy, attacker, attacker, LIMIT) == {200: LIMIT}
+        statuses: Counter[int] = Counter()
+        # Depending on how many connections are left, a different step of a check finds none.
+        while responses := flood_http1(proxy, attacker, attacker, 1):
+            statuses += responses
+            stack.enter_context(start_request(proxy, attacker))
+        assert set(statuses) == {429, 500}
+
+
+def test_envoy_adds_cors_headers_when_it_rejects_a_flood(setup: Setup) -> None:
+    source, page = next(SOURCES), {"Origin": "https://shop.example"}
+    one_request = ("max_tokens: .* 1s", "max_tokens: 1, fill_interval: 60s")
+    with running(EXAMPLES["envoy"], setup, one_request) as proxy:
+        allowed, denied = (
+            send_request(proxy.address, headers=page, source=source) for _ in range(2)
+        )
+    assert (allowed.status, denied.status) == (200, 429)
+    assert "Access-Control-Allow-Origin" not in allowed.headers
+    assert denied.headers["Access-Control-Allow-Origin"] == page["Origin"]
+    assert denied.headers["Access-Control-Allow-Credentials"] == "true"
+    assert denied.headers["Access-Control-Expose-Headers"] == "retry-after"
