@@ -82,7 +82,7 @@ export class Call {
   readonly #options: CallOptions;
   readonly #candidates: readonly Candidate[];
   /** No additional attempt starts before this time. */
-  #hedgeAtMs = 0;
+  #hedgeAtMs = () => 0;
   #cancelTimer: (() => void) | undefined;
 
   constructor(request: WireRequest, options: CallOptions) {
@@ -122,7 +122,7 @@ export class Call {
   }
 
   #nextAttemptAtMs(): number {
-    return Math.max(this.#hedgeAtMs, this.#nextCandidate()?.notBeforeMs ?? Infinity);
+    return Math.max(this.#hedgeAtMs(), this.#nextCandidate()?.notBeforeMs ?? Infinity);
   }
 
   #startAttempt(candidate: Candidate, nowMs: number): void {
@@ -132,7 +132,8 @@ export class Call {
     candidate.attempt = attempt;
     candidate.sentAtMs = nowMs;
     candidate.isAbsent = false;
-    this.#hedgeAtMs = nowMs + this.#hedgeDelayMs(node, nowMs);
+    const delayMs = this.#hedgeDelayMs(node, nowMs);
+    this.#hedgeAtMs = () => Math.max(nowMs, attempt.advancedAtMs?.() ?? 0) + delayMs;
     attempt.result.then(
       (response) => candidate.attempt === attempt && this.#onResponse(candidate, response),
       (cause) => candidate.attempt === attempt && this.#onTransportError(candidate, cause),
@@ -204,7 +205,7 @@ export class Call {
     candidate.failures += 1;
     candidate.error = error;
     candidate.node.avoidUntilMs = nowMs + AVOID_MS;
-    this.#hedgeAtMs = 0;
+    this.#hedgeAtMs = () => 0;
     this.#step();
   }
 

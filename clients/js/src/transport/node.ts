@@ -64,6 +64,7 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
   const spareMax = origin.startsWith("https:") ? HANDSHAKES_MAX : Infinity;
   /** The functions that dispatch the awaited attempts that the pool does not have yet. */
   const waiting = new Set<() => void>();
+  let respondedAtMs = 0;
   const dispatchWaiting = () => {
     for (const dispatch of waiting) {
       if (awaited.size - waiting.size >= pool.stats.connected + spareMax) return;
@@ -75,12 +76,17 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
   return ({ method, path, headers, body = null }) => {
     let isCancelled = false;
     let abort: (() => void) | undefined;
-    let dispatch!: () => void;
+    let send: () => void;
+    let advancedAtMs: number | undefined;
+    const dispatch = () => {
+      advancedAtMs = respondedAtMs;
+      send();
+    };
     const result = new Promise<WireResponse>((resolve, reject) => {
       const chunks: Buffer[] = [];
       let status = 0;
       let fields: Buffer[] = [];
-      dispatch = () =>
+      send = () =>
         pool.dispatch(
           { method: method as "POST", path: prefix + path, headers, body },
           {
@@ -90,6 +96,7 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
             },
             onHeaders(statusCode, rawHeaders) {
               status = statusCode;
+              respondedAtMs = performance.now();
               fields = rawHeaders;
               return true;
             },
@@ -122,7 +129,7 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
       abort?.();
       end();
     };
-    return { result, cancel, isUnsent: () => abort === undefined };
+    return { result, cancel, isUnsent: () => abort === undefined, advancedAtMs: () => advancedAtMs ?? respondedAtMs };
   };
 }
 

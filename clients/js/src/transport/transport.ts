@@ -38,6 +38,8 @@ export interface WireResponse {
 
 /** A request in flight. `result` rejects if the node is unreachable, or the connection breaks. */
 export interface Attempt {
+  /** Returns when the node last responded to a request ahead of this one. The hedge delay restarts then. */
+  readonly advancedAtMs?: () => number;
   readonly result: Promise<WireResponse>;
   cancel(): void;
   /** Returns true if the request has certainly not left this process, because no connection was established. */
