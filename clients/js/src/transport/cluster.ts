@@ -9,7 +9,7 @@ import { FailureLog } from "../util/failure-log.js";
 import { raceAbort } from "../util/platform.js";
 import { Call, type Node } from "./failover.js";
 import type { Settings } from "../options.js";
-import { Queue, tooManyCalls, UNBATCHED } from "./queue.js";
+import { BATCHES, Queue, tooManyCalls, UNBATCHED } from "./queue.js";
 import type { WireResponse, WireRequest } from "./transport.js";
 import { connect as connectByFetch } from "./fetch.js";
 
@@ -102,8 +102,12 @@ export class Cluster {
       this.#unbatched.set(key, new Queue(UNBATCHED, this.settings.timeoutMs, ([send], endMs) => send!(endMs)));
     }
     const sent = new Promise<WireResponse>((resolve, reject) => {
-      const send = (deadlineMs: number) => this.sendNow(request, deadlineMs).then(resolve, reject);
-      if (!this.#unbatched.get(key)!.add(send)) throw tooManyCalls();
+      const queue = this.#unbatched.get(key)!;
+      const send = (deadlineMs: number) => {
+        request.isInBurst = queue.inFlight > BATCHES.inFlightMax;
+        return this.sendNow(request, deadlineMs).then(resolve, reject);
+      };
+      if (!queue.add(send)) throw tooManyCalls();
     });
     return raceAbort(sent, request.signal);
   }

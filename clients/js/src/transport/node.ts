@@ -22,8 +22,8 @@ const OPTIONS = {
   maxResponseSize: RESPONSE_BYTES_MAX,
 };
 /**
- * How many attempts at a node may open a TLS connection at once. The others wait for a connection, because the
- * handshakes of a burst would block the event loop until its calls time out.
+ * How many attempts of bursts may open a TLS connection to a node at once. The others wait for a connection, because
+ * their handshakes would block the event loop until calls time out.
  */
 const HANDSHAKES_MAX = 4;
 
@@ -73,7 +73,7 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
     }
   };
   pool.on("connect", () => setImmediate(dispatchWaiting));
-  return ({ method, path, headers, body = null }) => {
+  return ({ method, path, headers, body = null, isInBurst }) => {
     let isCancelled = false;
     let abort: (() => void) | undefined;
     let send: () => void;
@@ -121,7 +121,8 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
       if (awaited.size === 0) for (const socket of connecting) socket.destroy(new Error("no longer needed"));
     };
     awaited.add(result);
-    waiting.add(dispatch);
+    if (isInBurst) waiting.add(dispatch);
+    else dispatch();
     dispatchWaiting();
     result.then(end, end);
     const cancel = () => {

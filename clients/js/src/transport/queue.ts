@@ -55,6 +55,11 @@ export class Queue<Item> {
     this.#send = send;
   }
 
+  /** The number of batches that are being sent. */
+  get inFlight(): number {
+    return this.#inFlight;
+  }
+
   /**
    * Enqueues an item. Returns false, and drops the item, if the queue is full.
    * @param characters The length of the item's JSON.

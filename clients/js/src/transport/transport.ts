@@ -23,6 +23,8 @@ export interface WireRequest {
   isLate?: boolean;
   /** Whether this is an unbatched call of a flooded identifier. It is hedged late, and alone starts no outage. */
   isFlood?: boolean;
+  /** Whether many requests of its queue are in flight. Only such a request may have to wait for a connection. */
+  isInBurst?: boolean;
 }
 
 /** A node's HTTP response, with any status. */
