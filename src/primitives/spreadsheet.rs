@@ -10,7 +10,7 @@ use std::borrow::Cow;
 const TRIGGERS: [char; 12] = ['=', '+', '-', '@', '\t', '\r', '\n', '\0', '＝', '＋', '－', '＠'];
 
 /// The characters that require quotes: those of RFC 4180, and the other separators of spreadsheets, after which a formula
-/// could begin. The `csv` crate cannot be told to quote those.
+/// could begin. The `csv` crate has no option to quote additional characters.
 const QUOTED: [char; 6] = [',', '"', '\r', '\n', ';', '\t'];
 
 /// A value in a row. It is displayed without quotes or escapes.

@@ -58,7 +58,7 @@ export class TallykeepError extends Error {
 export class ReservationError extends TallykeepError {
   /**
    * `denied` if the limits no longer cover an expired reservation, or the cluster cannot decide that now. Otherwise the
-   * reservation is already `committed` or `released`, or it is `unknown`, as it is five minutes after either.
+   * reservation is `committed`, `released` or `unknown`. It becomes unknown five minutes after its settlement.
    */
   readonly reason: "denied" | "committed" | "released" | "unknown";
   /** The denial, with its own reason and its retry time. Undefined for the other reasons. */

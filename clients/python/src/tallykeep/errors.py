@@ -76,8 +76,8 @@ class ReservationError(TallykeepError):
 
     Attributes:
         reason: ``"denied"`` if the limits no longer cover an expired reservation, or the cluster
-            cannot decide that now. Otherwise the reservation is already ``"committed"`` or
-            ``"released"``, or it is ``"unknown"``, as it is five minutes after either.
+            cannot decide that now. Otherwise the reservation is ``"committed"``, ``"released"`` or
+            ``"unknown"``. It becomes unknown five minutes after its settlement.
         result: the denial, with its own reason and its retry time. None for the other reasons.
     """
 
