@@ -79,7 +79,7 @@ pub const KEY_OUTCOMES_MAX_DEFAULT: u64 = 20_000_000;
 pub const POLICIES_MAX: u64 = 1000;
 /// Maximum number of plans of one policy.
 pub const PLANS_MAX: usize = 100;
-/// Maximum number of identifiers with terms across all policies: about 250 bytes of memory each.
+/// Maximum number of identifiers with terms before [`crate::SINCE_0_4`], because 0.3 keeps all terms in memory.
 pub const TERMS_MAX: u64 = 1_000_000;
 /// How long a token bucket and the row of ended terms are kept at most in case the rate has changed, in ms.
 pub const RATE_KEPT_MS: u64 = 24 * 60 * 60 * 1000;

@@ -76,7 +76,9 @@ const POLICY: &[u8] = b"policy";
 /// The key prefix of the plans' rows.
 const PLAN: &[u8] = b"plan/";
 /// The key prefix of the rows of identifiers' terms.
-const TERMS: &[u8] = b"terms/";
+pub const TERMS: &[u8] = b"terms/";
+/// The first key after all rows of terms: [`TERMS`] with its last byte incremented.
+pub const TERMS_END: &[u8] = b"terms0";
 /// The key of the row with the reservations' totals. If it is absent, there are no reservations.
 pub const RESERVATIONS: &[u8] = b"reservations";
 /// The key prefix of the rows that count each client's open reservations.

@@ -11,9 +11,7 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
 use tallykeep_api_types as api;
-use tallykeep_machine::format::{
-    COUNTS_MAX, LEGAL_HOLDS_MAX, PLANS_MAX, POLICIES_MAX, TERMS_MAX, TOKENS_MAX,
-};
+use tallykeep_machine::format::{COUNTS_MAX, LEGAL_HOLDS_MAX, PLANS_MAX, POLICIES_MAX, TOKENS_MAX};
 use tallykeep_machine::{Outcome, PolicyUse, Rejection};
 use tallykeep_primitives::error::{Code, Error};
 use tallykeep_runtime::log_throttle::LogThrottle;
@@ -200,7 +198,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
     match rejection {
         Rejection::ClockDiffers => Code::ClockDiffers.into(),
         Rejection::CostExceedsLimit => Code::CostExceedsLimit.into(),
-        Rejection::TermsFull => full(Code::TermsFull, TERMS_MAX, "identifiers with terms"),
+        Rejection::TermsFull => Code::TermsFull.into(),
         Rejection::PlanInUse => Code::PlanInUse.into(),
         Rejection::PlansFull => full(Code::PlansFull, PLANS_MAX as u64, "plans of this policy"),
         Rejection::UnknownPlan => Code::UnknownPlan.into(),

@@ -6,4 +6,4 @@ pub mod quota;
 pub mod session;
 pub(crate) mod settings;
 pub mod token;
-pub(crate) mod version;
+pub mod version;

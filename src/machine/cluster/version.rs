@@ -26,7 +26,10 @@ pub const SINCE_0_4: u8 = 3;
 pub const VERSION_MAX: u8 = SINCE_0_4;
 
 /// Reads the newest format version that the Raft log may use.
-pub(crate) fn load(view: &dyn View) -> io::Result<u8> {
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn load(view: &dyn View) -> io::Result<u8> {
     Ok(read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN))
 }
 

@@ -24,7 +24,7 @@ use crate::error::ApplyResult;
 use crate::format::{COUNTS_MAX, RATE_KEPT_MS, TERMS_MAX, TICK_ROWS_MAX};
 use crate::outcome::{Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
-use crate::{Transaction, keys};
+use crate::{SINCE_0_4, Transaction, keys};
 
 /// The row of an identifier's terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +110,10 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetTerms) -> ApplyResult<Outcome> 
     if record.terms == before {
         return Ok(Outcome::Done);
     }
-    if stored.is_none() && policy::load_totals(&tx.rows)?.identifiers >= TERMS_MAX {
+    if *tx.version < SINCE_0_4
+        && stored.is_none()
+        && policy::load_totals(&tx.rows)?.identifiers >= TERMS_MAX
+    {
         return Err(Rejection::TermsFull.into());
     }
     let after = record.terms.clone().into();

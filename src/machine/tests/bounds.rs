@@ -1,14 +1,17 @@
-//! Tests of the bounds on grants and on expired reservations, which random tests do not reach.
+//! Tests of the bounds on grants, terms and expired reservations, which random tests do not reach.
 
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::OnExpiry;
+use tallykeep_primitives::terms::TermsChange;
 use tallykeep_primitives::usage::Returned;
 
-use super::server::{Server, TYPE, locate, namespace, parse_limits};
+use super::server::{Server, TYPE, empty_terms_change, locate, namespace, parse_limits};
 use crate::format::{
     DRAWS_MAX, EXPIRED_RESERVATIONS_MAX, GRANTS_MAX, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX,
+    TERMS_MAX,
 };
 use crate::limits::billing::Account;
+use crate::limits::policy::{self, PolicyTotals};
 use crate::limits::reservation::{ReservationsRecord, load_totals};
 use crate::*;
 
@@ -98,6 +101,24 @@ fn expired_reservations_never_prevent_new_ones_and_the_oldest_is_dropped() {
     for id in kept {
         assert!(matches!(server.settle(id, COMMIT, None), Outcome::Settled(_)));
     }
+}
+
+#[test]
+fn number_of_identifiers_with_terms_is_unlimited_after_the_switch() {
+    let mut server = start_server();
+    server.set_plan("free", Some(Default::default()));
+    let totals = policy::load_totals(&server.rows).unwrap();
+    let totals = PolicyTotals { identifiers: TERMS_MAX, ..totals };
+    server.restart_with_register(keys::POLICIES, codec::encode(&totals));
+
+    let rejected = Outcome::Rejected(Rejection::TermsFull);
+    for (version, expected) in [(SINCE_0_4 - 1, rejected), (SINCE_0_4, Outcome::Done)] {
+        server.restart_with_register(keys::VERSION, records::VERSION.encode(&version));
+        let plan = Some("free".parse().unwrap());
+        let sign_up = TermsChange { plan, ..empty_terms_change(0) };
+        assert_eq!(server.set_terms(sign_up, None), expected);
+    }
+    assert_eq!(policy::load_totals(&server.rows).unwrap().identifiers, TERMS_MAX + 1);
 }
 
 fn start_server() -> Server {

@@ -19,10 +19,12 @@ use std::sync::Arc;
 
 use rocksdb::ReadOptions;
 
-use tallykeep_machine::{Effects, Row, Table, Write};
+use tallykeep_machine::{Effects, Row, Table, Write, keys};
 
+use super::StateOptions;
 use super::db::{Batch, Direction, FlushUrgency, StateDb, StatePosition};
 use super::resident::ResidentTable;
+use super::terms::{TermsCache, is_terms};
 use super::write_back::RowCache;
 use crate::bounds::{RESERVATION_CACHE_BYTES, WRITE_BACK_CELLS};
 
@@ -31,8 +33,9 @@ pub(crate) struct CurrentState {
     db: Arc<StateDb>,
     /// One write-back cache for each table in [`CACHED`], in the same order.
     cached: [RowCache; CACHED.len()],
-    /// One complete in-memory copy for each table in [`RESIDENTS`], in the same order.
+    /// One in-memory copy for each table in [`RESIDENTS`], in the same order.
     residents: [ResidentTable; RESIDENTS.len()],
+    terms: TermsCache,
     marks: StatePosition,
     /// Whether RocksDB is up to date: it stores the last applied log index, and is not marked as missing cached writes.
     is_marked: bool,
@@ -54,7 +57,7 @@ fn cache_index(table: Table) -> Option<usize> {
     CACHED.iter().position(|cached| *cached == table)
 }
 
-/// The tables that are completely in memory.
+/// The tables that are completely in memory, except for the [rows of terms](super::terms).
 const RESIDENTS: [Table; 3] = [Table::Register, Table::Session, Table::Outcome];
 
 /// The index of a table in [`RESIDENTS`].
@@ -67,7 +70,17 @@ pub(crate) fn is_write_back(table: Table) -> bool {
     cache_index(table).is_some() || resident_index(table).is_some()
 }
 
-/// The result of looking up a row in memory.
+/// Reads the rows of a table in [`RESIDENTS`] that are kept in memory.
+fn load_resident_rows(db: &StateDb, table: Table) -> io::Result<Vec<Row>> {
+    if table != Table::Register {
+        return db.scan_uncached(table, (&[], None), usize::MAX);
+    }
+    let mut rows = db.scan_uncached(table, (&[], Some(keys::TERMS)), usize::MAX)?;
+    rows.extend(db.scan_uncached(table, (keys::TERMS_END, None), usize::MAX)?);
+    Ok(rows)
+}
+
+/// The result of looking up a row in the caches.
 pub(crate) enum CacheLookup {
     /// The row's value, or `None` if the row is known not to exist.
     Hit(Option<Vec<u8>>),
@@ -80,20 +93,20 @@ const CHECK_COMMITS: u32 = 32;
 const CHECK_DIVISOR: usize = 16;
 
 impl CurrentState {
-    /// Loads the tables that are kept entirely in memory from `db`, and creates empty caches for the others. At most
-    /// `limiter_cache_bytes` of cells are cached.
-    pub(crate) fn new(db: StateDb, limiter_cache_bytes: usize) -> io::Result<Self> {
+    /// Loads the tables that are kept entirely in memory from `db`, and creates empty caches for the others.
+    pub(crate) fn new(db: StateDb, options: &StateOptions) -> io::Result<Self> {
         let marks = db.position(ReadOptions::default())?;
         let mut residents = RESIDENTS.map(|_| ResidentTable::default());
         for (table, resident) in RESIDENTS.into_iter().zip(&mut residents) {
-            *resident = ResidentTable::new(db.scan_uncached(table, &[], usize::MAX)?);
+            *resident = ResidentTable::new(load_resident_rows(&db, table)?);
         }
         Ok(Self {
             db: Arc::new(db),
             // In the order of `CACHED`. The reservation cache is small: most reservations are settled soon and rarely
             // read again, and memory outside the CPU caches costs more than a row in RocksDB.
-            cached: [limiter_cache_bytes, RESERVATION_CACHE_BYTES].map(RowCache::new),
+            cached: [options.limiter_cache_bytes, RESERVATION_CACHE_BYTES].map(RowCache::new),
             residents,
+            terms: TermsCache::new(options.terms_cache_bytes()),
             marks,
             is_marked: true,
             is_partial: false,
@@ -119,13 +132,16 @@ impl CurrentState {
         old
     }
 
-    pub(crate) fn get(&self, table: Table, key: &[u8]) -> CacheLookup {
+    pub(crate) fn get(&self, table: Table, key: &[u8]) -> io::Result<CacheLookup> {
+        if is_terms(table, key) {
+            return self.terms.get(&self.db, key).map(CacheLookup::Hit);
+        }
         if let Some(slot) = resident_index(table) {
-            return CacheLookup::Hit(self.residents[slot].get(key));
+            return Ok(CacheLookup::Hit(self.residents[slot].get(key)));
         }
         match cache_index(table).and_then(|slot| self.cached[slot].get(key)) {
-            Some(row) => CacheLookup::Hit(row),
-            None => CacheLookup::Miss(self.db.clone()),
+            Some(row) => Ok(CacheLookup::Hit(row)),
+            None => Ok(CacheLookup::Miss(self.db.clone())),
         }
     }
 
@@ -174,8 +190,8 @@ impl CurrentState {
         })
     }
 
-    /// Returns up to `limit` rows of a range, including dirty rows. Returns `None` if `table` is not a write-back
-    /// table.
+    /// Returns up to `limit` rows of a range, including dirty rows but excluding terms. Returns `None` if `table` is
+    /// not a write-back table.
     pub(crate) fn scan(
         &self,
         table: Table,
@@ -226,7 +242,9 @@ impl CurrentState {
                         continue;
                     }
                 };
-                if let Some(slot) = resident_index(table) {
+                if is_terms(table, &key) {
+                    current.terms.set(&mut batch, key, value);
+                } else if let Some(slot) = resident_index(table) {
                     current.residents[slot].put(key, value);
                 } else if let Some(slot) = cache_index(table) {
                     let through = (!is_dirty).then(|| (key.clone(), value.clone()));

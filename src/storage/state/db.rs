@@ -98,7 +98,7 @@ pub(crate) enum Direction {
 
 impl MemoryBudget {
     pub(crate) fn new(options: &StateOptions) -> Self {
-        let cache = Cache::new_lru_cache(options.block_cache_bytes);
+        let cache = Cache::new_lru_cache(options.block_cache_bytes - options.terms_cache_bytes());
         // Memtables are charged to the cache, so that one number limits both. The manager has no limit of its own (0),
         // so it never starts a flush.
         let write_buffers =
@@ -110,11 +110,6 @@ impl MemoryBudget {
     pub(crate) fn update_metrics(&self) {
         let bytes = i64::try_from(self.cache.get_usage()).unwrap_or(i64::MAX);
         gauges().block_cache_bytes.set(bytes);
-    }
-
-    /// The limit for the memtables of all tables together.
-    pub(crate) fn write_buffer_bytes(&self) -> usize {
-        self.write_buffer_bytes
     }
 
     fn family_options(&self) -> Vec<(&'static str, Options)> {
@@ -155,6 +150,12 @@ impl MemoryBudget {
         let part = 0.02 * self.write_buffer_bytes as f64 / MEMTABLE_BYTES_MAX as f64;
         points.set_memtable_prefix_bloom_ratio(part);
 
+        // Every flush writes registers whose keys surround those of the terms. A small first level keeps most terms out of
+        // the compactions that follow, and lets backups share their files.
+        let mut registers = points.clone();
+        registers.set_target_file_size_base(16 << 20);
+        registers.set_max_bytes_for_level_base(16 << 20);
+
         let mut cells = points.clone();
         // Merging new cells into the existing files takes longer than searching a few more files.
         cells.set_level_zero_file_num_compaction_trigger(8);
@@ -187,6 +188,7 @@ impl MemoryBudget {
             Table::Entry => (table.name(), entries.clone()),
             Table::Summary | Table::Text | Table::Tree => (table.name(), packed.clone()),
             Table::Filter | Table::OverflowFilter => (table.name(), filters.clone()),
+            Table::Register => (table.name(), registers.clone()),
             Table::Cell => (table.name(), cells.clone()),
             Table::Object | Table::Key => (table.name(), points.clone()),
             _ => (table.name(), family.clone()),
@@ -330,16 +332,16 @@ impl StateDb {
         Ok(rows)
     }
 
-    /// Returns up to `limit` rows of a table, starting at `from`, without filling the block cache.
+    /// Returns up to `limit` rows of a range, without filling the block cache.
     pub(crate) fn scan_uncached(
         &self,
         table: Table,
-        from: &[u8],
+        range: (&[u8], Option<&[u8]>),
         limit: usize,
     ) -> io::Result<Vec<Row>> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        self.scan(table, (from, None), limit, Direction::Ascending, options)
+        self.scan(table, range, limit, Direction::Ascending, options)
     }
 
     /// Returns the last applied Raft log entry and the cluster membership, as of the RocksDB snapshot in `options`.

@@ -9,6 +9,7 @@ mod deleted;
 pub(crate) mod flushed;
 pub(crate) mod resident;
 pub(crate) mod snapshot;
+mod terms;
 pub(crate) mod write_back;
 
 use std::fs::{self, File};
@@ -21,7 +22,7 @@ use std::time::Instant;
 use rocksdb::ReadOptions;
 
 use tallykeep_machine::{
-    CellSnapshot, Effects, Machine, Row, Snapshot, SnapshotSource, Table, View, Write,
+    CellSnapshot, Effects, Machine, Row, Snapshot, SnapshotSource, Table, View, Write, keys,
 };
 use tallykeep_runtime::background::run_in_place;
 use tallykeep_runtime::corruption::CorruptionMonitor;
@@ -50,12 +51,20 @@ const PAUSE_FACTOR: u32 = 4;
 /// The memory limits of the state machine's database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateOptions {
-    /// Size of RocksDB's cache for blocks, indexes and filters, in bytes. Memtables count against this size too.
+    /// Size of RocksDB's cache for blocks, indexes and filters, in bytes. Memtables and cached terms count against this
+    /// size too.
     pub block_cache_bytes: usize,
     /// Limit for the memtables of all tables together. During a flush they may use 50% more.
     pub write_buffer_bytes: usize,
     /// Size of the cache for limiter cells.
     pub limiter_cache_bytes: usize,
+}
+
+impl StateOptions {
+    /// Returns the part of `block_cache_bytes` that caches the rows of terms.
+    fn terms_cache_bytes(&self) -> usize {
+        self.block_cache_bytes / 8
+    }
 }
 
 /// The state machine's storage on one node, shared by all clones. It is flushed when the last clone is dropped, and
@@ -87,7 +96,7 @@ struct Shared {
     /// Whether the state is closing, so that queued flushes are skipped, and no more cells are loaded.
     is_closing: AtomicBool,
     memory: MemoryBudget,
-    limiter_cache_bytes: usize,
+    options: StateOptions,
     dir: PathBuf,
     /// The exclusive lock on the state directory.
     _lock: File,
@@ -138,7 +147,7 @@ impl StateStore {
         let memory = MemoryBudget::new(&options);
         let monitor = CorruptionMonitor::default();
         let db = StateDb::open(&state_dir(dir, number), number == FIRST, &memory, monitor.clone())?;
-        let current = CurrentState::new(db, options.limiter_cache_bytes)?;
+        let current = CurrentState::new(db, &options)?;
         if let Err(error) = rocks::lower_priority() {
             tracing::warn!(%error, "cannot lower the priority of flushes and compactions");
         }
@@ -157,7 +166,7 @@ impl StateStore {
             flush: Mutex::new(false),
             is_closing: AtomicBool::new(false),
             memory,
-            limiter_cache_bytes: options.limiter_cache_bytes,
+            options,
             dir: dir.to_owned(),
             _lock: lock,
         };
@@ -208,7 +217,7 @@ impl StateStorage for StateStore {
             let membership = membership.or_else(|| current.position().membership.clone());
             let marks = StatePosition { index: Some(index), applied: Some(applied), membership };
             current.commit(effects, marks)?;
-            current.flush_urgency(shared.memory.write_buffer_bytes())?
+            current.flush_urgency(shared.options.write_buffer_bytes)?
         };
         match due {
             FlushUrgency::Later => {}
@@ -437,7 +446,7 @@ impl Shared {
         let mut from = Vec::new();
         loop {
             let began = Instant::now();
-            let rows = db.scan_uncached(Table::Cell, &from, LOAD_CELLS)?;
+            let rows = db.scan_uncached(Table::Cell, (&from, None), LOAD_CELLS)?;
             let Some((last, _)) = rows.last() else {
                 let elapsed_ms = start.elapsed().as_millis() as u64;
                 tracing::info!(elapsed_ms, "all limiter counts are in memory");
@@ -484,7 +493,7 @@ impl Shared {
         }
         files::sync_dir(path)?;
         let db = StateDb::open(path, false, &self.memory, self.monitor.clone())?;
-        let state = CurrentState::new(db, self.limiter_cache_bytes)?;
+        let state = CurrentState::new(db, &self.options)?;
         files::sync_dir(path)?;
         files::sync_dir(&self.dir)?;
         let next = state.position().index.map_or(0, |index| index + 1);
@@ -544,7 +553,7 @@ impl Drop for State {
 
 impl View for StateStore {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        let known = self.shared().read().get(table, key);
+        let known = self.shared().read().get(table, key)?;
         match known {
             CacheLookup::Hit(row) => Ok(row),
             CacheLookup::Miss(db) => db.get_latest(table, key),
@@ -552,14 +561,21 @@ impl View for StateStore {
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        let db = {
+        let (rows, db) = {
             let current = self.shared().read();
-            if let Some(rows) = current.scan(table, (from, to), limit)? {
-                return Ok(rows);
-            }
-            current.db().clone()
+            (current.scan(table, (from, to), limit)?, current.db().clone())
         };
-        db.scan(table, (from, Some(to)), limit, Direction::Ascending, ReadOptions::default())
+        // RocksDB is scanned without the lock, so that a long scan does not delay commits.
+        let scan_db = |from, to| {
+            db.scan(table, (from, Some(to)), limit, Direction::Ascending, ReadOptions::default())
+        };
+        let Some(mut rows) = rows else { return scan_db(from, to) };
+        if table == Table::Register {
+            rows.extend(scan_db(from.max(keys::TERMS), to.min(keys::TERMS_END))?);
+            rows.sort_unstable();
+            rows.truncate(limit);
+        }
+        Ok(rows)
     }
 }
 

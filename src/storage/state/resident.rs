@@ -1,4 +1,4 @@
-//! Tables that are kept entirely in memory. RocksDB contains them as of their last write-back.
+//! Small tables that are kept in memory. RocksDB contains them as of their last write-back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -7,7 +7,7 @@ use tallykeep_machine::Row;
 
 use super::write_back::Sink;
 
-/// An in-memory copy of all rows of one table, which tracks the dirty rows.
+/// An in-memory copy of the rows of one table, which tracks the dirty rows.
 #[derive(Default)]
 pub(crate) struct ResidentTable {
     rows: BTreeMap<Vec<u8>, Slot>,

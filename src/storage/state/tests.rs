@@ -835,6 +835,66 @@ fn a_scan_merges_flushed_and_unflushed_rows() {
     }
 }
 
+#[test]
+fn terms_are_not_kept_in_memory_and_are_never_stale() {
+    const CUSTOMERS: u64 = 3_000;
+    let dir = TempDir::new().unwrap();
+    // The cache has space for a few hundred rows.
+    let options = StateOptions { block_cache_bytes: 1 << 20, ..OPTIONS };
+    let mut state = StateStore::open(dir.path(), options).unwrap();
+    let key = |number: u64| keys::terms_key(1, &(number % CUSTOMERS).to_string());
+    let neighbours = ["terms", "terms0"];
+    let mut model: BTreeMap<Vec<u8>, Vec<u8>> = neighbours.map(|it| (it.into(), it.into())).into();
+    let writes = neighbours.map(|it| put(Table::Register, it, it));
+    state.commit(effects(writes), 0, Vec::new(), None).unwrap();
+
+    for step in 1..=3 * CUSTOMERS {
+        let random = step.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        let changed = key(random);
+        // This read caches the previous value, or its absence.
+        assert_eq!(state.get(Table::Register, &changed).unwrap().as_ref(), model.get(&changed));
+        let write = if step % 4 == 0 {
+            model.remove(&changed);
+            Write::Delete { table: Table::Register, key: changed.clone() }
+        } else {
+            let value = step.to_be_bytes().to_vec();
+            model.insert(changed.clone(), value.clone());
+            Write::Put { table: Table::Register, key: changed.clone(), value }
+        };
+        state.commit(effects([write]), step, Vec::new(), None).unwrap();
+        assert_eq!(state.get(Table::Register, &changed).unwrap().as_ref(), model.get(&changed));
+
+        if step % CUSTOMERS == 0 {
+            drop(state);
+            state = StateStore::open(dir.path(), options).unwrap();
+        }
+        if step % 1_000 == 0 {
+            for limit in [2, usize::MAX] {
+                let expected: Vec<_> = model.clone().into_iter().take(limit).collect();
+                assert_eq!(state.scan(Table::Register, b"", b"z", limit).unwrap(), expected);
+            }
+            let resident = state.shared().read().scan(Table::Register, (b"", b"z"), usize::MAX);
+            assert_eq!(keys(resident.unwrap().unwrap()), neighbours);
+        }
+    }
+}
+
+#[test]
+fn cached_terms_do_not_survive_the_installation_of_a_snapshot() {
+    let dir = TempDir::new().unwrap();
+    let leader = open(&dir.path().join("leader"));
+    let block = put(Table::Register, "terms/acme", "blocked");
+    leader.commit(effects([block]), 1, Vec::new(), None).unwrap();
+    let checkpoint = dir.path().join("checkpoint");
+    leader.checkpoint(&checkpoint).unwrap();
+    create_manifest(&checkpoint, Vec::new()).unwrap();
+
+    let follower = open(&dir.path().join("follower"));
+    assert_eq!(follower.get(Table::Register, b"terms/acme").unwrap(), None);
+    follower.install(&checkpoint).unwrap();
+    assert_eq!(follower.get(Table::Register, b"terms/acme").unwrap().unwrap(), b"blocked");
+}
+
 /// Simulates a node that was started under `nice`. RocksDB's threads must get an even lower
 /// priority than the process.
 #[test]

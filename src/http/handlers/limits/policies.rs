@@ -22,6 +22,7 @@ use tallykeep_primitives::descriptor;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::terms::LimitChanges;
+use tallykeep_runtime::background::run_in_place;
 
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
@@ -268,7 +269,7 @@ pub(crate) async fn list_terms(
     let limit = query.limit.map_or(TERMS_LIMIT_MAX, |limit| limit.get() as usize);
     let first = query.cursor.as_deref().unwrap_or_default();
     let read = |view: &dyn View, policy| {
-        terms::list(view, &policy, first, limit + 1, api.cluster.now_ms())
+        run_in_place(|| terms::list(view, &policy, first, limit + 1, api.cluster.now_ms()))
     };
     let mut rows = target.read(&api, read).await?;
     let cursor = (rows.len() > limit).then(|| rows.remove(limit).0);

@@ -12,13 +12,13 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use tallykeep_api_types::{Certificate, Cluster, FindingKind, Severity};
-use tallykeep_machine::View;
-use tallykeep_machine::cluster::token;
+use tallykeep_machine::cluster::{token, version};
 use tallykeep_machine::format::{
     EXPIRED_RESERVATIONS_MAX, POLICIES_MAX, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX, TERMS_MAX,
     TOKENS_MAX,
 };
 use tallykeep_machine::limits::{policy, reservation};
+use tallykeep_machine::{SINCE_0_4, View};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::metrics::{self, gauges};
 
@@ -108,8 +108,7 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
 fn read_ceilings(state: &dyn View, token_count: u64) -> io::Result<Vec<Ceiling>> {
     let policies = policy::load_totals(state)?;
     let reservations = reservation::load_totals(state)?;
-    let ceilings = [
-        ("identifiers with terms", policies.identifiers, TERMS_MAX),
+    let mut ceilings = vec![
         ("policies", policies.policies, POLICIES_MAX),
         ("API tokens", token_count, TOKENS_MAX),
         ("open reservations", reservations.open, RESERVATIONS_MAX),
@@ -120,7 +119,10 @@ fn read_ceilings(state: &dyn View, token_count: u64) -> io::Result<Vec<Ceiling>>
             EXPIRED_RESERVATIONS_MAX,
         ),
     ];
-    Ok(ceilings.map(|(name, used, max)| Ceiling { name, used, max }).into())
+    if version::load(state)? < SINCE_0_4 {
+        ceilings.push(("identifiers with terms", policies.identifiers, TERMS_MAX));
+    }
+    Ok(ceilings.into_iter().map(|(name, used, max)| Ceiling { name, used, max }).collect())
 }
 
 /// Sets the gauge of every kind of finding to 1 if present, and otherwise to 0, so that every time series is always
