@@ -17,27 +17,35 @@ run() {
   if have "$1"; then "$@" || code=1; else not_checked "$1 $2: install $1, or micromamba"; fi
 }
 
+# --config overrides all other settings files, so the Python client needs a run of its own.
+run_ruff() {
+  run ruff "$@" --config .config/ruff.toml
+  run ruff "$@" clients/python
+}
+
+export RUFF_CACHE_DIR=$target/ruff
+export BIOME_CONFIG_PATH=.config/biome.jsonc
 shell=(.ci/* scripts/* tools/*.sh tests/support/*.sh tests/e2e/*/*.sh examples/*/*.sh cluster/debian/post*)
 if [ "${1:-}" = --fix ]; then
   run cargo fmt --all
-  run ruff check --fix-only --quiet
-  run ruff format
+  run_ruff check --fix-only --quiet
+  run_ruff format
   run biome format --write
   run shfmt --indent 2 --case-indent --write "${shell[@]}"
 fi
 run cargo fmt --all --check
 run cargo fmt --manifest-path fuzz/Cargo.toml --check
-run ruff format --check
-run ruff check
+run_ruff format --check
+run_ruff check
 run biome ci --error-on-warnings
 run shfmt --indent 2 --case-indent --diff "${shell[@]}"
-run shellcheck --external-sources "${shell[@]}"
+run shellcheck --rcfile .config/shellcheckrc --external-sources "${shell[@]}"
 run actionlint .github/workflows/*.yml
-run mdbook build
-run cargo-deny --locked check bans licenses sources
+run mdbook build .config
+run cargo-deny --locked check --config .config/deny.toml bans licenses sources
 # Fetch the advisory database in a separate step, so that a network failure is not reported as an advisory.
-if have cargo-deny && timeout 120 cargo-deny fetch db >/dev/null 2>&1; then
-  run cargo-deny --locked --offline check advisories
+if have cargo-deny && timeout 120 cargo-deny fetch --config .config/deny.toml db >/dev/null 2>&1; then
+  run cargo-deny --locked --offline check --config .config/deny.toml advisories
 else
   not_checked "security advisories: cargo-deny could not fetch their database"
 fi
