@@ -13,7 +13,27 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  ci:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      parts: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: list
+        run: |
+          parts=$(.ci/run --list | jq --raw-input --compact-output 'split(" ")')
+          echo "parts=$parts" >>"$GITHUB_OUTPUT"
+
+  part:
+    name: ${{ matrix.part }}
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.list.outputs.parts) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -33,4 +53,11 @@ jobs:
           tool: cargo-nextest
       - name: Install the toolchain of rust-toolchain.toml
         run: rustup toolchain install
-      - run: .ci/run --strict
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.part }}
+          # Pull requests read the caches of main. Caches of their own would evict those.
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: .ci/run --strict "$PART"
+        env:
+          PART: ${{ matrix.part }}
