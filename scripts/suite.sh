@@ -7,8 +7,10 @@
 
 source "$(dirname "$0")/lib.sh"
 
-# Keep Python's bytecode cache out of the source tree.
+# Keep Python's bytecode cache out of the source tree. Python then ignores the bytecode that it was installed with, so it must
+# be allowed to write the cache. Otherwise each process would compile every module that it imports.
 export PYTHONPYCACHEPREFIX=$target/pycache
+unset PYTHONDONTWRITEBYTECODE
 # These pytest options run test files in parallel, each with its own cluster. To debug a test, pass `-n 0`.
 parallel=(--numprocesses auto --maxprocesses 6 --dist loadfile)
 # An optional wrapper command for pytest. Some suites set it to `unshare`, to run in their own Linux namespaces.

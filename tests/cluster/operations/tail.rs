@@ -191,6 +191,9 @@ async fn slow_tail_client_is_notified_of_dropped_events() {
         let read =
             timeout(TIMEOUT, slow.read(&mut chunk)).await.expect("no timeout").expect("a chunk");
         assert!(read > 0, "the stream ended");
+        // Searching megabytes again after each read is slow. Keep only enough for a notice that
+        // spans two reads.
+        bytes.drain(..bytes.len().saturating_sub(100));
         bytes.extend_from_slice(&chunk[..read]);
         let text = String::from_utf8_lossy(&bytes);
         if let Some((_, rest)) = text.split_once("event: dropped\ndata: {\"count\":")
