@@ -98,7 +98,7 @@ fn simulation_detects_planted_bug_that_acknowledges_writes_before_fsync() {
 
 #[test]
 fn simulation_detects_planted_bug_that_applies_a_retry_twice() {
-    assert_detected("no-sessions", 7);
+    assert_detected("no-sessions", 8);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn simulation_detects_planted_bug_that_lets_a_deposed_leader_serve_stale_reads()
 
 #[test]
 fn simulation_detects_planted_bug_that_lets_a_disk_rollback_go_unnoticed() {
-    assert_detected("no-peer-progress", 11);
+    assert_detected("no-peer-progress", 12);
 }
 
 #[test]
