@@ -1,18 +1,24 @@
-"""Fills a cluster with log entries and identifiers, using batch requests."""
+"""Fills a cluster with log entries, identifiers and customers."""
 
+import collections
 import concurrent.futures
+import contextlib
+import json
 import random
+import socket
 import string
 import time
 
 from load import BENCH_PREFIX, BENCH_WINDOW_MS
-from reading import Connection
+from reading import TIMEOUT_S, Connection
 from tallykeep_testing import Failure
 
 # The number of audit entry types, and the format of their names. Both match `tallykeep bench`.
 TYPES, TYPE = 20, "bench-{}"
 BATCH = 500
 CONNECTIONS = 6
+# The number of connections for routes that have no batches.
+SINGLE_CONNECTIONS = 512
 # Failed batches are retried, because the cluster may briefly have no leader.
 ATTEMPTS, PAUSE_S = 20, 0.5
 DETAILS_BYTES = 300
@@ -44,6 +50,47 @@ def identifiers(nodes, count):
         )
 
     _send(nodes, "/check/batch", "checks", check, range(count), b'"allowed":true')
+
+
+def accounts(nodes, policy, numbers):
+    """Creates the account of each customer in `numbers`, by sending a first debit."""
+
+    def debit(number):
+        return f'{{"identifier":"{BENCH_PREFIX}{number}","type":"{policy}"}}'
+
+    _send(nodes, "/check/batch", "checks", debit, numbers, b'"status":200')
+
+
+def post_each(nodes, path, fields, numbers):
+    """Posts `fields` to `path` for each identifier in `numbers`.
+
+    This uses plain sockets, because an HTTP library would take more CPU time than the server, and
+    wrk cannot send each request exactly once."""
+    host, port = nodes.http[nodes.leader()].split(":")
+    head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Type: application/json\r\n"
+    template = json.dumps(fields | {"identifier": f"{BENCH_PREFIX}%d"})
+    waiting = collections.deque()
+    with contextlib.ExitStack() as stack:
+        for number in numbers:
+            if len(waiting) < SINGLE_CONNECTIONS:
+                connection = stack.enter_context(socket.create_connection((host, port), TIMEOUT_S))
+            else:
+                connection = waiting.popleft()
+                _expect_success(connection)
+            body = template % number
+            connection.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+            waiting.append(connection)
+        for connection in waiting:
+            _expect_success(connection)
+
+
+def _expect_success(connection):
+    """Reads a response whose body is a small JSON object."""
+    response = b""
+    while not response.endswith(b"}") and (part := connection.recv(4096)):
+        response += part
+    if not response.startswith(b"HTTP/1.1 200"):
+        raise Failure(f"unexpected response: {response!r}")
 
 
 def _send(nodes, path, field, format_item, numbers, success_marker):

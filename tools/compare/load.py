@@ -68,10 +68,12 @@ class Application:
         # The total number of requests in all runs, including warm-ups.
         self.requests = 0
 
-    def run(self, seconds, _verify, callers, identifiers=IDENTIFIERS):
-        """Implements `Load.run` by having the application run one round."""
+    def run(self, seconds, _verify, callers, identifiers=IDENTIFIERS, **naming):
+        """Implements `Load.run` by having the application run one round.
+
+        `naming` can contain the `stride` and the `suffix` that application.mjs describes."""
         parameters = json.dumps(
-            {"callers": callers, "seconds": seconds, "identifiers": identifiers}
+            {"callers": callers, "seconds": seconds, "identifiers": identifiers} | naming
         )
         self.process.stdin.write(f"{parameters}\n".encode())
         if not select.select([self.process.stdout], [], [], seconds + GRACE_S)[0]:

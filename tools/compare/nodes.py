@@ -1,42 +1,41 @@
-"""Extends the three-node cluster with the methods that only the benchmarks need."""
+"""Extends the cluster with the methods that only the benchmarks need."""
 
 import json
 import re
 
 from tallykeep_testing import nodes
-from tallykeep_testing.nodes import NODES
 
 
 class Nodes(nodes.Nodes):
     def secure(self):
         """Enables token authentication and TLS (client and peer). Call this before `configure`."""
-        hosts = [f"--node={node}=127.0.0.1" for node in NODES]
+        hosts = [f"--node={node}=127.0.0.1" for node in self.http]
         self.command("certs", "init", "certs", "--cluster", "local", *hosts)
         auth = self.command("tokens", "operator", "operator.token")
         self.ca = self.directory / "certs/ca.crt"
         self.token = (self.directory / "operator.token").read_text(encoding="ascii").strip()
-        for node in NODES:
+        for node in self.http:
             pair = f'certificate = "certs/node{node}.crt"\nkey = "certs/node{node}.key"\n'
             self.texts[node] += (
                 f'[tls.peers]\nca = "certs/ca.crt"\n{pair}[tls.clients]\n{pair}{auth}'
             )
 
-    def counts_bytes(self):
-        """Returns the current size of the largest limiter cache among the nodes."""
-        metrics = "".join(self.get(node, "/metrics") for node in NODES)
-        return max(map(int, re.findall(r"(?m)^tallykeep_limiter_cache_bytes (\d+)$", metrics)))
+    def max_metric(self, name):
+        """Returns the highest value of a metric, among all nodes and labels."""
+        metrics = "".join(self.get(node, "/metrics") for node in self.http)
+        return max(map(float, re.findall(rf"(?m)^tallykeep_{name}\b\S* (\S+)$", metrics)))
 
     def rows_bytes(self):
         """Returns the total size of the SST files in state/, on the node with the most data."""
         return max(
-            sum(stat.st_size for stat in self._files(node, "state/**/*.sst")) for node in NODES
+            sum(stat.st_size for stat in self._files(node, "state/**/*.sst")) for node in self.http
         )
 
     def events(self, message, offsets):
         """Yields the JSON fields of each log line whose message is `message`.
 
         Each node's log is read from the byte position `offsets[node]`."""
-        for node in NODES:
+        for node in self.http:
             for line in self.read_log(node, offsets[node]).splitlines():
                 if line.startswith("{") and message in line:
                     fields = json.loads(line)["fields"]

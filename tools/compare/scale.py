@@ -179,7 +179,8 @@ class ScaleRun:
         """Measures the maximum number of checks per second, and returns it."""
         loads = [self._make_peak_load(count) for count in (self.count, HOT_KEYS)]
         all_keys, hot_keys = (row["rounds"] for row in compare(loads, self.options))
-        self._record("memory used for counts, MiB", self.nodes.counts_bytes() / MIB)
+        counts_bytes = self.nodes.max_metric("limiter_cache_bytes")
+        self._record("memory used for counts, MiB", counts_bytes / MIB)
         self._record("checks per second at full load", median(all_keys, "rate"))
         self._record("check at full load, p99 ms", median(all_keys, "p99_ms"))
         self._record("CPU per check, µs", median(all_keys, "servers_cpu_us"))

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import apart
+import fill
 from load import BATCH_CHECKS, IDENTIFIERS, Application, Load, compare, pipelines, wrk
 from nodes import Nodes
 from peers import Etcd, Postgres, Valkey, Workerd
@@ -50,9 +51,9 @@ class Testbed:
         self.stack.callback(servers.terminate)
         return servers
 
-    def nodes(self, tls=False, relay=None):
-        directory = self.directory / ("tls" if tls else "plain")
-        nodes = Nodes(self.options.binary, directory, free_addresses(), relay)
+    def nodes(self, name="plain", tls=False, relay=None, binary=None, count=3):
+        binary = binary or self.options.binary
+        nodes = Nodes(binary, self.directory / name, free_addresses(count), relay)
         self.stack.callback(nodes.kill)
         if tls:
             nodes.secure()
@@ -78,7 +79,7 @@ class Testbed:
 def node(testbed):
     plain, secured, valkey = (
         testbed.nodes(),
-        testbed.nodes(tls=True),
+        testbed.nodes("tls", tls=True),
         Valkey(testbed.servers("valkey")),
     )
     token = secured.directory / "application.token"
@@ -113,11 +114,17 @@ def python(testbed):
     yield Load(REDIS_PY, valkey.servers, 1, testbed.python("redis", [valkey.url]).run)
 
 
+def grant_credits(nodes, customers):
+    """Creates the policy `plan`, which allows only credits, and grants some to each customer."""
+    nodes.command("policy", "put", "plan", "tokens=0/month,metered")
+    grant = {"type": "plan", "id": "purchase", "limit": "tokens", "amount": GRANT}
+    fill.post_each(nodes, "/grants", grant, range(customers))
+
+
 def credits(testbed):
     """Yields each load twice: for tallykeep, and then for PostgreSQL."""
     nodes, postgres = testbed.nodes(), Postgres(testbed.servers("postgres"))
-    nodes.command("policy", "put", "plan", "tokens=0/month,metered")
-    _post_for_customers(nodes, "/grants", id="purchase", limit="tokens", amount=GRANT)
+    grant_credits(nodes, IDENTIFIERS)
     postgres.send(
         f"""create table wallet (id text primary key, balance bigint);
         create table hold (id bigserial primary key, wallet text, amount bigint);

@@ -60,6 +60,22 @@ def _format_credits(rows):
     return table(header, cells, left=1)
 
 
+def format_ratios(comparisons):
+    """Formats results of `compare` by workload. Ratios are the first row's rate ÷ each other's."""
+    header = ["", "", "per s", "first ÷ this", "range", "p99 ms"]
+    header += ["application's CPU µs", "servers' CPU µs", "others' CPU share"]
+    cells = []
+    for workload, (first, *others) in comparisons.items():
+        for row in (first, *others):
+            # Divide within each round, because the machine's speed drifts between rounds.
+            pairs = zip(first["rounds"], row["rounds"], strict=True)
+            rounds = [{"ratio": ours["rate"] / theirs["rate"]} for ours, theirs in pairs]
+            ratio = ("", "") if row is first else _spread({"rounds": rounds}, "ratio")
+            rest = _medians(row, "p99_ms", "load_cpu_us", "servers_cpu_us", "others_share")
+            cells.append([workload, row["name"], *_medians(row, "rate"), *ratio, *rest])
+    return table(header, cells, left=2)
+
+
 def _format_latency(rows):
     cells = [
         [row["name"], *_spread(row, "p50_ms", ROUND_TRIP_MS), *_medians(row, "p50_ms", "p99_ms")]

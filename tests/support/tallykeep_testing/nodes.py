@@ -25,13 +25,13 @@ QUIET_S = 2
 QUIET_TIMEOUT_S = 90
 
 
-def free_addresses():
-    """Reserves an address for each of the three nodes."""
-    return {node: free_address() for node in NODES}
+def free_addresses(count=3):
+    """Reserves an address for each of up to three nodes."""
+    return {node: free_address() for node in NODES[:count]}
 
 
 class Nodes(Servers):
-    """Three nodes whose configuration is based on cluster/node*.toml.
+    """One node for each address in `http`, with a configuration based on cluster/node*.toml.
 
     `relay` is an optional function that puts a proxy in front of a node. It takes the node's peer
     address, and returns the proxy's address for the other nodes to dial."""
@@ -41,14 +41,16 @@ class Nodes(Servers):
         self.binary = binary
         self.http = http
         self.ca = self.token = None
-        peers = free_addresses()
+        peers = free_addresses(len(http))
         advertised = {node: relay(peer) if relay else peer for node, peer in peers.items()}
         self.texts, self.overrides = {}, {}
-        for node in NODES:
+        for node in http:
             text = (ROOT / f"cluster/node{node}.toml").read_text(encoding="utf-8")
             # The first occurrence is the node's listen address, which must never point to a relay.
             text = text.replace(f'"127.0.0.1:710{node}"', f'"{peers[node]}"', 1)
-            for member in NODES:
+            for absent in NODES[len(http) :]:
+                text = re.sub(rf"\[\[nodes]]\nid = {absent}\n(.+\n)*", "", text)
+            for member in http:
                 text = text.replace(f'"127.0.0.1:700{member}"', f'"{http[member]}"')
                 text = text.replace(f'"127.0.0.1:710{member}"', f'"{advertised[member]}"')
             self.texts[node] = text
@@ -88,10 +90,10 @@ class Nodes(Servers):
     def start(self, environment=None):
         """Starts all nodes, and returns the seconds until all were ready."""
         started_s = time.monotonic()
-        for node in NODES:
+        for node in self.http:
             self.launch(node, environment)
         self.wait_until(
-            lambda: all(map(self.is_ready, NODES)), READY_TIMEOUT_S, "all nodes are ready"
+            lambda: all(map(self.is_ready, self.http)), READY_TIMEOUT_S, "all nodes are ready"
         )
         return time.monotonic() - started_s
 
@@ -99,7 +101,8 @@ class Nodes(Servers):
         """Starts a node, without waiting until it is ready."""
         command = [self.binary, "serve", "--log-format", "json"]
         command += ["--config", self.directory / f"node{node}.toml", "--data", self.data(node)]
-        share = max(1, (os.cpu_count() or 1) // len(NODES))  # The nodes share the cores equally.
+        # The nodes share the cores equally.
+        share = max(1, (os.cpu_count() or 1) // len(self.http))
         threads = {"TOKIO_WORKER_THREADS": os.environ.get("TOKIO_WORKER_THREADS", str(share))}
         self.spawn(node, command, threads | self.overrides | (environment or {}))
 
@@ -124,7 +127,7 @@ class Nodes(Servers):
 
     def max_memory_bytes(self, figure):
         """Returns the highest `memory_bytes` among the nodes."""
-        return max(self.memory_bytes(node, figure) for node in NODES)
+        return max(self.memory_bytes(node, figure) for node in self.http)
 
     def disk_bytes(self, node):
         """Returns a node's disk use. Hard links count once."""
@@ -145,7 +148,7 @@ class Nodes(Servers):
         deadline = since + QUIET_TIMEOUT_S
         while time.monotonic() - since < QUIET_S and time.monotonic() < deadline:
             # Compare whole MiB, because even an idle node may append a few pages to its log.
-            now = [self.disk_bytes(node) >> 20 for node in NODES]
+            now = [self.disk_bytes(node) >> 20 for node in self.http]
             if now != last:
                 last, since = now, time.monotonic()
             time.sleep(0.2)

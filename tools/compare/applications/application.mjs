@@ -11,8 +11,9 @@ import { createInterface } from "node:readline";
 
 import Redis from "ioredis";
 import pg from "pg";
-import { Client } from "tallykeep-client";
 
+// A baseline can bring the client library of its own release.
+const { Client } = await import(process.env.BENCH_LIBRARY ?? "tallykeep-client");
 const [client, ...addresses] = process.argv.slice(2);
 const LIMIT = { requests: 1_000_000_000, windowMs: 60_000 };
 const IDENTIFIERS = Array.from({ length: 10_000 }, (_, number) => `user-${number}`);
@@ -62,8 +63,8 @@ const CLIENTS = {
 
   "tallykeep-debit"() {
     const tallykeep = new Client({ endpoints: addresses, fallback: "deny" });
-    return () => async (identifier) =>
-      (await tallykeep.check({ identifier, type: "plan", cost: { tokens: PRICE } })).allowed;
+    const type = process.env.BENCH_POLICY ?? "plan";
+    return () => async (identifier) => (await tallykeep.check({ identifier, type, cost: { tokens: PRICE } })).allowed;
   },
 
   "tallykeep-reserve"() {
@@ -145,13 +146,14 @@ function grpc(path, fieldsOf, isAdmitted) {
     });
 }
 
-async function measure(callers, seconds, identifiers) {
+/** Runs one round. The identifiers' numbers are multiples of `stride`, and `suffix` follows them. */
+async function measure(callers, { seconds, identifiers, stride = 1, suffix = "" }) {
   const latenciesMs = [];
   const cpuBefore = process.cpuUsage();
   const end = performance.now() + seconds * 1000;
   const repeat = async (check) => {
     for (let sent = performance.now(); sent < end; ) {
-      const identifier = IDENTIFIERS[Math.floor(Math.random() * identifiers)];
+      const identifier = `user-${Math.floor(Math.random() * identifiers) * stride}${suffix}`;
       if (!(await check(identifier))) throw new Error("a check was denied, or not decided by the server");
       const received = performance.now();
       latenciesMs.push(received - sent);
@@ -175,8 +177,8 @@ async function measure(callers, seconds, identifiers) {
 const makeCaller = await CLIENTS[client]();
 const callerPool = [];
 for await (const line of createInterface({ input: process.stdin })) {
-  const { callers, seconds, identifiers } = JSON.parse(line);
+  const { callers, ...round } = JSON.parse(line);
   while (callerPool.length < callers) callerPool.push(makeCaller(callerPool.length));
-  console.log(JSON.stringify(await measure(callerPool.slice(0, callers), seconds, identifiers)));
+  console.log(JSON.stringify(await measure(callerPool.slice(0, callers), round)));
 }
 process.exit();
