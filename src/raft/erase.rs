@@ -60,7 +60,8 @@ impl Inner {
     /// Checks that no follower, other than a standby, needs an older snapshot or older log entries.
     fn check_no_voter_lags(&self) -> Result<(), EraseError> {
         let standbys = self.members().standbys;
-        match self.lagging_follower(|node| !standbys.contains(&node)) {
+        let voters = self.peers.responsive_ids(|peer| !standbys.contains(&peer.id));
+        match self.lagging_followers().into_keys().find(|node| voters.contains(node)) {
             Some(node) => Err(Busy(format!("node {node} is catching up"))),
             None => Ok(()),
         }

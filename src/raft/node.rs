@@ -33,6 +33,7 @@ use tallykeep_storage::{LogStorage, Meta, Quarantine, ReplacedMarker, Snapshots,
 
 use super::clock::Timekeeper;
 use super::consensus::apply::{EventListener, Progress, StateMachine};
+use super::consensus::catch_up::CatchUps;
 use super::consensus::log::{Log, SyncTracker, read_meta, write_meta};
 use super::consensus::network::{Network, PreVoteTieBreaker};
 use super::consensus::read::{LastRead, Reads};
@@ -104,6 +105,7 @@ pub(crate) struct Inner {
     /// The index up to which the log is purged, or must be purged without waiting for followers. A transfer to a
     /// follower that needs these entries is abandoned.
     pub(super) discarded: watch::Sender<u64>,
+    pub(super) catch_ups: Arc<Mutex<CatchUps>>,
     pub(super) log: Arc<dyn LogStorage>,
     pub(super) synced: Arc<SyncTracker>,
     pub(super) state: Arc<dyn StateStorage>,
@@ -181,10 +183,12 @@ impl Node {
             let verdict = watch::Sender::new(Verdict::default());
             let tie_breaker = Arc::new(PreVoteTieBreaker::new(id));
             let discarded = watch::Sender::new(0);
+            let catch_ups = Arc::new(Mutex::new(CatchUps::default()));
             let network = Network::new(
                 peers.clone(),
                 verdict.subscribe(),
                 discarded.subscribe(),
+                catch_ups.clone(),
                 tie_breaker.clone(),
                 progress.clone(),
                 corruption.clone(),
@@ -211,6 +215,7 @@ impl Node {
                 verdict,
                 disk: watch::Sender::new(Disk::Ample),
                 discarded,
+                catch_ups,
                 log,
                 synced,
                 state,

@@ -152,16 +152,25 @@ pub(super) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
 /// If a file cannot be read; `Corruption`, naming the file, if it is not as listed.
 pub(super) fn verify(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     manifest.validate()?;
+    manifest.files.iter().try_for_each(|file| verify_file(dir, file))?;
+    verify_listing(dir, manifest)
+}
+
+/// Checks the size and the checksum of one file in `dir`.
+pub(super) fn verify_file(dir: &Path, file: &FileEntry) -> io::Result<()> {
+    // The caller decides whether to report a corruption.
+    let mut file = VerifyingReader::open(dir, file, &CorruptionMonitor::default())?;
+    while !file.read_chunk(CHUNK_BYTES)?.is_empty() {}
+    Ok(())
+}
+
+/// Checks that `manifest` lists all files in `dir`, and agrees with RocksDB's own list of tables.
+pub(super) fn verify_listing(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     let names = files::list_names(dir)?;
     if let Some(other) =
         names.iter().find(|name| *name != MANIFEST && manifest.file(name).is_none())
     {
         return Err(files::corruption(&dir.join(other), "not in the manifest"));
-    }
-    for file in &manifest.files {
-        // The caller decides whether to report a corruption.
-        let mut file = VerifyingReader::open(dir, file, &CorruptionMonitor::default())?;
-        while !file.read_chunk(CHUNK_BYTES)?.is_empty() {}
     }
     let tables = verify::checkpoint_tables(dir)?;
     match tables.iter().find(|table| manifest.file(&table.name) != Some(table)) {

@@ -4,6 +4,7 @@
 //! `snapshots/<n>`. A higher number is newer. Only the newest snapshot is kept, plus older ones while they are being
 //! sent or installed. A checkpoint for a backup stays in `incoming/` until it is removed.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -62,6 +63,8 @@ pub struct Incoming {
     manifest: Manifest,
     /// The most recently written file. It is kept open because consecutive chunks usually belong to the same file.
     open: Option<(String, File)>,
+    /// The names of the files that are synced and verified.
+    verified: BTreeSet<String>,
 }
 
 /// A directory in `incoming/` with a checkpoint that is not a snapshot of the node. It is removed when this is dropped,
@@ -197,7 +200,13 @@ impl Snapshots {
             let path = draft.path.join(&file.name);
             File::create(&path).map_err(|error| files::with_context("create", &path, error))?;
         }
-        Ok(Incoming { snapshots: self.clone(), draft, manifest, open: None })
+        Ok(Incoming {
+            snapshots: self.clone(),
+            draft,
+            manifest,
+            open: None,
+            verified: BTreeSet::new(),
+        })
     }
 
     fn new_staging_dir(&self) -> TempCheckpoint {
@@ -320,6 +329,7 @@ impl Incoming {
                 format!("{} bytes at offset {offset} do not match the manifest", chunk.len());
             return Err(files::invalid_data(&path, message));
         }
+        self.verified.remove(name);
         let failed = |error| files::with_context("write", &path, error);
         let file = match &mut self.open {
             Some((open, file)) if open == name => file,
@@ -332,20 +342,41 @@ impl Incoming {
         file.write_all_at(chunk, offset).and_then(|()| file.sync_data()).map_err(failed)
     }
 
-    /// Syncs and verifies the received files, and publishes them as the newest snapshot.
+    /// Verifies the file `name` if `written_bytes` is its full size, so that [`Self::finish`] need not read it.
+    ///
+    /// # Errors
+    /// As [`Self::finish`].
+    pub fn verify_if_complete(&mut self, name: &str, written_bytes: u64) -> io::Result<()> {
+        if let Some(file) = self.manifest.file(name).filter(|file| file.bytes == written_bytes) {
+            self.sync_and_verify(file)?;
+            self.verified.insert(name.to_owned());
+        }
+        Ok(())
+    }
+
+    fn sync_and_verify(&self, file: &FileEntry) -> io::Result<()> {
+        files::sync_file(&self.draft.path.join(&file.name))?;
+        checkpoint::verify_file(&self.draft.path, file).map_err(to_ordinary_error)
+    }
+
+    /// Syncs and verifies the remaining files, and publishes all files as the newest snapshot.
     ///
     /// # Errors
     /// If a file does not match the manifest, or the disk fails. This is never a [`Corruption`], because the files are not
     /// this node's data yet.
     pub fn finish(self) -> io::Result<SnapshotDir> {
-        for file in &self.manifest.files {
-            files::sync_file(&self.draft.path.join(&file.name))?;
+        for file in self.manifest.files.iter().filter(|file| !self.verified.contains(&file.name)) {
+            self.sync_and_verify(file)?;
         }
-        checkpoint::verify(&self.draft.path, &self.manifest)
-            .map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
+        checkpoint::verify_listing(&self.draft.path, &self.manifest).map_err(to_ordinary_error)?;
         checkpoint::store_manifest(&self.draft.path, &self.manifest)?;
         self.snapshots.publish(self.draft, self.manifest)
     }
+}
+
+/// Returns an error with the same kind and message, which is not a [`Corruption`].
+fn to_ordinary_error(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), error.to_string())
 }
 
 impl Drop for TempCheckpoint {

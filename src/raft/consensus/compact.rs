@@ -3,20 +3,19 @@
 //!
 //! Compaction is postponed while a follower is catching up. The log grows while a snapshot is sent. If the next
 //! snapshot purged those entries before the follower received them, the follower would need that snapshot too, and so
-//! on indefinitely. A follower is not awaited once the log has reached [`LOG_KEPT_BYTES_MAX`] or the disk is low, so
-//! that a slow link cannot fill the leader's disk.
+//! on indefinitely. So only the leader's disk space limits the log of a follower that makes progress.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types::Disk;
 use tallykeep_runtime::background::blocking;
 
-use crate::bounds::LOG_KEPT_BYTES_MAX;
+use crate::bounds::FILLING_DISK_LOG_BYTES_MAX;
 use crate::consensus::snapshot;
 use crate::node::Inner;
 use crate::types::LogId;
@@ -37,8 +36,11 @@ impl Inner {
             sleep(POLL_INTERVAL).await;
             let snapshot = self.raft.metrics().borrow_watched().snapshot;
             let grown = self.log.bytes_since(snapshot.map_or(0, |id| id.index + 1));
+            let behind = self.find_advancing_follower();
+            let has_space = may_keep_log(self.disk_status(), self.log.bytes_since(0));
+            let awaited = behind.filter(|_| has_space);
             if let Some(snapshot) = snapshot
-                && self.purge_before(snapshot.index).await.is_err()
+                && self.purge_before(snapshot.index, awaited.is_some()).await.is_err()
             {
                 return;
             }
@@ -52,16 +54,14 @@ impl Inner {
             if !is_due || self.disk_status() == Disk::Full {
                 continue;
             }
-            let behind = if is_useless { None } else { self.lagging_follower(|_| true) };
-            let has_space = grown < LOG_KEPT_BYTES_MAX && self.disk_status().has_enough_space();
-            if has_space && let Some(node) = behind {
+            if !is_useless && let Some(node) = awaited {
                 if !is_kept {
                     tracing::info!(node, "keeping the log for a follower that is catching up");
                 }
                 is_kept = true;
                 continue;
             }
-            if let Some(node) = behind {
+            if !has_space && let Some(node) = behind {
                 let bytes = grown;
                 tracing::warn!(
                     node,
@@ -77,7 +77,8 @@ impl Inner {
     }
 
     /// Purges the entries up to `snapshot_index` that openraft keeps for followers, if they take too much space.
-    async fn purge_before(&self, snapshot_index: u64) -> io::Result<()> {
+    /// Unless a follower `is_awaited`, a transfer keeps no more than [`KEEP_ENTRIES`] of them.
+    async fn purge_before(&self, snapshot_index: u64, is_awaited: bool) -> io::Result<()> {
         let log_bytes = self.log.bytes_since(0);
         let kept_bytes = log_bytes.saturating_sub(self.log.bytes_since(snapshot_index + 1));
         if kept_bytes > KEEP_BYTES
@@ -85,8 +86,8 @@ impl Inner {
             && self.have_peers_reached(snapshot_index)
         {
             self.discard_log(snapshot_index).await?;
-        } else if (log_bytes > LOG_KEPT_BYTES_MAX || !self.disk_status().has_enough_space())
-            && snapshot_index > KEEP_ENTRIES
+        } else if !is_awaited
+            && snapshot_index > self.log.last_purged_index().unwrap_or(0) + KEEP_ENTRIES
         {
             self.discard_log(snapshot_index - KEEP_ENTRIES).await?;
         }
@@ -145,24 +146,34 @@ impl Inner {
         matching.values().any(|last| *last < metrics.snapshot)
     }
 
-    /// Returns a reachable follower that `is_awaited` and still needs entries that the next snapshot would purge. Returns
-    /// `None` unless this node is the leader.
-    pub(crate) fn lagging_follower(&self, is_awaited: impl Fn(u64) -> bool) -> Option<u64> {
+    /// Returns a follower that lags, but makes progress.
+    fn find_advancing_follower(&self) -> Option<u64> {
+        let lagging = self.lagging_followers();
+        let responsive = self.peers.responsive_ids(|_| true);
+        self.catch_ups.lock().update(&lagging, &responsive, Instant::now())
+    }
+
+    /// Returns the last index of each follower that still needs entries that the next snapshot would purge. The result
+    /// is empty unless this node is the leader.
+    pub(crate) fn lagging_followers(&self) -> BTreeMap<u64, u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let last = metrics.last_log_index?;
-        let mut matching = metrics.replication?;
-        // One status request that times out on a busy link must not cost the follower its progress.
-        let reachable = self.peers.responsive_ids(|_| true);
-        matching.retain(|node, _| reachable.contains(node) && is_awaited(*node));
-        most_lagging_node(last, matching)
+        select_lagging(metrics.last_log_index.unwrap_or(0), metrics.replication.unwrap_or_default())
     }
 }
 
-/// Returns the node that is furthest behind `last`, if it lags by more than [`KEEP_ENTRIES`] entries.
-fn most_lagging_node(last: u64, matching: BTreeMap<u64, Option<LogId>>) -> Option<u64> {
-    let has = |(node, id): (u64, Option<LogId>)| (id.map_or(0, |id| id.index), node);
-    let (has, node) = matching.into_iter().map(has).min()?;
-    (last.saturating_sub(has) > KEEP_ENTRIES).then_some(node)
+/// Returns true if `disk` has the space to keep a log of `log_bytes` for a follower.
+fn may_keep_log(disk: Disk, log_bytes: u64) -> bool {
+    match disk {
+        Disk::Ample => true,
+        Disk::Filling => log_bytes < FILLING_DISK_LOG_BYTES_MAX,
+        Disk::Low | Disk::Critical | Disk::Full => false,
+    }
+}
+
+/// Returns the last index of each node that is more than [`KEEP_ENTRIES`] entries behind `last`.
+fn select_lagging(last: u64, matching: BTreeMap<u64, Option<LogId>>) -> BTreeMap<u64, u64> {
+    let indexes = matching.into_iter().map(|(node, id)| (node, id.map_or(0, |id| id.index)));
+    indexes.filter(|(_, index)| last.saturating_sub(*index) > KEEP_ENTRIES).collect()
 }
 
 #[cfg(test)]
@@ -174,11 +185,16 @@ mod tests {
         let id = |index| Some(LogId::new_term_index(1, index));
         let last = 10_000;
         let near = last - KEEP_ENTRIES;
-        assert_eq!(most_lagging_node(last, BTreeMap::new()), None);
-        assert_eq!(most_lagging_node(last, [(2, id(last)), (3, id(near))].into()), None);
-        assert_eq!(most_lagging_node(last, [(2, id(near - 1)), (3, id(near))].into()), Some(2));
-        // Node 3 has no entries at all, so it lags the most.
-        assert_eq!(most_lagging_node(last, [(1, id(last)), (2, id(9)), (3, None)].into()), Some(3));
-        assert_eq!(most_lagging_node(5, [(2, None)].into()), None);
+        let matching = [(1, id(last)), (2, id(near)), (3, id(near - 1)), (4, None)];
+        assert_eq!(select_lagging(last, matching.into()), BTreeMap::from([(3, near - 1), (4, 0)]));
+        assert!(select_lagging(5, [(2, None)].into()).is_empty());
+    }
+
+    #[test]
+    fn a_log_of_any_size_is_kept_only_while_the_disk_is_ample() {
+        assert!(may_keep_log(Disk::Ample, 500 << 30));
+        assert!(!may_keep_log(Disk::Filling, 2 << 30));
+        assert!(may_keep_log(Disk::Filling, 100 << 20));
+        assert!(!may_keep_log(Disk::Low, 100 << 20));
     }
 }

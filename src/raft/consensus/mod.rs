@@ -1,6 +1,7 @@
 //! The adapters that openraft requires, and what builds directly on them: reads, compaction and changes of leader.
 
 pub(crate) mod apply;
+pub(crate) mod catch_up;
 pub(crate) mod compact;
 pub(crate) mod failover;
 pub(crate) mod follow;

@@ -22,6 +22,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -31,6 +32,7 @@ use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::log_throttle::LogThrottle;
 
 use super::apply::Progress;
+use super::catch_up::CatchUps;
 use super::snapshot::{EndSnapshot, Handle};
 use crate::bounds::COMMIT_UPDATE_DELAY;
 use crate::calls::{APPEND, PRE_VOTE, SNAPSHOT_END, TRANSFER_LEADER, VOTE};
@@ -50,6 +52,7 @@ pub struct Network {
     peers: Arc<Peers>,
     verdict: watch::Receiver<Verdict>,
     discarded: watch::Receiver<u64>,
+    catch_ups: Arc<Mutex<CatchUps>>,
     tie_breaker: Arc<PreVoteTieBreaker>,
     progress: watch::Receiver<Progress>,
     corruption: CorruptionMonitor,
@@ -62,6 +65,7 @@ impl Network {
         peers: Arc<Peers>,
         verdict: watch::Receiver<Verdict>,
         discarded: watch::Receiver<u64>,
+        catch_ups: Arc<Mutex<CatchUps>>,
         tie_breaker: Arc<PreVoteTieBreaker>,
         progress: watch::Receiver<Progress>,
         corruption: CorruptionMonitor,
@@ -73,6 +77,7 @@ impl Network {
             peers,
             verdict,
             discarded,
+            catch_ups,
             tie_breaker,
             progress,
             corruption,
@@ -326,7 +331,8 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             self.network.check_same_history(self.id, &self.link).await?;
             let vote = vote.into();
             let handle = &snapshot.snapshot;
-            snapshot::send(&self.link, vote, handle, &mut progress, corruption).await
+            let on_chunk = || self.network.catch_ups.lock().record_chunk(self.id, Instant::now());
+            snapshot::send(&self.link, vote, handle, &mut progress, corruption, on_chunk).await
         };
         let included = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         let send_and_install = async {

@@ -2,7 +2,7 @@
 //!
 //! A transfer consists of a [`BeginSnapshot`] with the list of files, any number of [`Chunk`]s, and an [`EndSnapshot`],
 //! which gets its reply once the snapshot is installed. The sender verifies each file while reading it, and the
-//! receiver verifies all files before it replaces its state. Both use the checksums from when the files were written.
+//! receiver verifies each file once it is complete. Both use the checksums from when the files were written.
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNK_PAUSE_FACTOR: u32 = 3;
 /// The longest such pause. A slower chunk has mostly waited for the network, and used no CPU or disk meanwhile.
 const CHUNK_PAUSE_MAX: Duration = Duration::from_millis(100);
-/// Timeout for a peer to verify and install a snapshot.
+/// Timeout for a peer to install a snapshot.
 pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// openraft's handle to a snapshot: a directory that exists as long as the handle does.
@@ -111,7 +111,7 @@ pub struct Chunk {
     pub bytes: Vec<u8>,
 }
 
-/// The request to verify and install a snapshot whose files have all been sent.
+/// The request to install a snapshot whose files have all been sent.
 #[derive(Serialize, Deserialize)]
 pub struct EndSnapshot {
     /// The leader's vote.
@@ -120,12 +120,14 @@ pub struct EndSnapshot {
 
 /// Sends the files of a snapshot over `link`. The transfer is throttled while this node applies entries, because
 /// requests need the same CPUs and disks. The log keeps the entries that follow the snapshot: see `compact.rs`.
+/// Calls `on_chunk` whenever the receiver has stored a chunk.
 pub(crate) async fn send(
     link: &Link,
     vote: Vote,
     snapshot: &Handle,
     progress: &mut watch::Receiver<Progress>,
     corruption: &CorruptionMonitor,
+    on_chunk: impl Fn(),
 ) -> io::Result<()> {
     let manifest = snapshot.manifest().clone();
     let begin = BeginSnapshot { vote, manifest: manifest.clone() };
@@ -145,6 +147,7 @@ pub(crate) async fn send(
             let sent = bytes.len() as u64;
             let chunk = Chunk { file: file.name.clone(), offset, bytes };
             link.call(SNAPSHOT_CHUNK, &chunk).await?;
+            on_chunk();
             offset += sent;
             if progress.has_changed().is_ok_and(|has_changed| has_changed) {
                 progress.mark_unchanged();

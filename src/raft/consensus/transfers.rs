@@ -47,7 +47,7 @@ impl IncomingSnapshots {
     ///
     /// # Errors
     /// `NotFound` if there is no such transfer, in which case the sender must start again. Also fails if the chunk
-    /// cannot be written.
+    /// cannot be written, or completes a file that does not match the manifest.
     pub(crate) async fn write(&self, from: u64, chunk: Chunk) -> io::Result<()> {
         let incoming = {
             let mut by_peer = self.by_peer.lock();
@@ -55,7 +55,13 @@ impl IncomingSnapshots {
             transfer.changed = Instant::now();
             transfer.incoming.clone()
         };
-        blocking(move || incoming.lock().write(&chunk.file, chunk.offset, &chunk.bytes)).await
+        blocking(move || {
+            let mut incoming = incoming.lock();
+            incoming.write(&chunk.file, chunk.offset, &chunk.bytes)?;
+            // Reading a large snapshot at the end of the transfer would outlast the connection's timeouts.
+            incoming.verify_if_complete(&chunk.file, chunk.offset + chunk.bytes.len() as u64)
+        })
+        .await
     }
 
     /// Awaits `before_install`, and then makes the transferred files this node's newest snapshot. The transfer does not
@@ -106,6 +112,18 @@ mod tests {
     use tallykeep_storage::FileEntry;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_file_is_verified_when_its_last_chunk_arrives() {
+        let dir = tempfile::tempdir().unwrap();
+        let transfers = IncomingSnapshots::new(Snapshots::open(dir.path()).unwrap());
+        let file = FileEntry { name: "a".to_owned(), bytes: 2, crc32c: 0 };
+        let chunk = |offset| Chunk { file: "a".to_owned(), offset, bytes: vec![7] };
+        transfers.begin(1, Manifest { meta: Vec::new(), files: vec![file] }).await.unwrap();
+        transfers.write(1, chunk(0)).await.unwrap();
+        let error = transfers.write(1, chunk(1)).await.unwrap_err();
+        assert!(error.to_string().contains("checksum mismatch"), "{error}");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn files_of_an_idle_snapshot_transfer_are_removed() {
