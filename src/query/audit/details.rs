@@ -60,12 +60,16 @@ impl DetailsPath {
         let mut tokens = Tokens(body.strip_prefix('{')?);
         while let Some(name) = tokens.next()?.decode_string() {
             if original_name(&name, true) == "details"
-                && let Some(found) = find_in_value(&mut tokens.clone(), Some(path), accepts)
+                && let Some(found) = find_in_value(&mut tokens.clone(), path, accepts)
             {
                 return Some(found);
             }
             let rest = strip_name(path, &name, true)
                 .filter(|rest| !(rest.is_empty() && is_standard_field(&name)));
+            let Some(rest) = rest else {
+                skip_value(&mut tokens);
+                continue;
+            };
             if let Some(found) = find_in_value(&mut tokens, rest, accepts) {
                 return Some(found);
             }
@@ -78,40 +82,64 @@ type Accepts<'a> = &'a dyn Fn(&str) -> bool;
 
 /// Returns the rest of `path` if it begins with the field `name`. Names may contain dots, as in OpenTelemetry, so `a.b`
 /// leads into both `{"a":{"b":1}}` and `{"a.b":1}`.
+#[inline(always)]
 fn strip_name<'a>(path: &'a str, name: &str, is_top_level: bool) -> Option<&'a str> {
+    let original = original_name(name, is_top_level);
+    // The first byte rules out most names, which saves three calls of `memcmp`.
+    let differs = |name: &str| !name.is_empty() && name.bytes().next() != path.bytes().next();
+    if differs(name) && differs(original) {
+        return None;
+    }
     let strip = |name: &str| {
         let rest = path.strip_prefix(name)?;
         if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }
     };
     // `clientId#2` is an event's own `clientId` if its `id` was renamed first, and otherwise a repeated `id`.
-    strip(name)
-        .or_else(|| strip(original_name(name, false)))
-        .or_else(|| strip(original_name(name, is_top_level)))
+    strip(name).or_else(|| strip(original_name(name, false))).or_else(|| strip(original))
 }
 
-/// Consumes one value, up to the first acceptable scalar at `path` in it. Without a path, only skips the value. Each level
-/// of recursion shortens the path, which bounds the depth.
+/// Consumes one value.
+#[inline(always)]
+fn skip_value(tokens: &mut Tokens<'_>) {
+    let mut depth = 0;
+    for token in tokens {
+        match token.json {
+            "{" | "[" => depth += 1,
+            "}" | "]" => depth -= 1,
+            _ => {}
+        }
+        if depth <= 0 {
+            break;
+        }
+    }
+}
+
+/// Consumes one value, up to the first acceptable scalar at `path` in it. Each level of recursion shortens the path,
+/// which bounds the depth.
 fn find_in_value<'a>(
     tokens: &mut Tokens<'a>,
-    path: Option<&str>,
+    path: &str,
     accepts: Accepts<'_>,
 ) -> Option<Cow<'a, str>> {
     let mut depth = 0;
     loop {
         let token = tokens.next()?;
         let mut found = None;
-        match (token.json, path) {
-            ("{", Some(path)) => {
+        match token.json {
+            "{" => {
                 while found.is_none()
                     && let Some(name) = tokens.next()?.decode_string()
                 {
                     let rest = if path.is_empty() { None } else { strip_name(path, &name, false) };
-                    found = find_in_value(tokens, rest, accepts);
+                    match rest {
+                        Some(rest) => found = find_in_value(tokens, rest, accepts),
+                        None => skip_value(tokens),
+                    }
                 }
             }
-            ("{" | "[", _) => depth += 1,
-            ("}" | "]", _) => depth -= 1,
-            (_, Some("")) => found = token.canonicalize().filter(|json| accepts(json)),
+            "[" => depth += 1,
+            "}" | "]" => depth -= 1,
+            _ if path.is_empty() => found = token.canonicalize().filter(|json| accepts(json)),
             _ => {}
         }
         if found.is_some() || depth <= 0 {
@@ -352,7 +380,7 @@ mod tests {
 
     #[test]
     fn a_renamed_field_is_found_by_both_of_its_names() {
-        let body = r##"{"id":"a","type":"t","details":{"n#2":1},"clientId":{"at":2},"type#2":3,"e":{".tag":4}}"##;
+        let body = r##"{"id":"a","type":"t","details":{"n#2":1},"clientId":{"at":2},"type#2":3,"e":{".tag":4,"#2":{"n":5}}}"##;
         for (path, expected) in [
             ("n", "1"),
             ("n#2", "1"),
@@ -360,6 +388,7 @@ mod tests {
             ("clientId.at", "2"),
             ("type", "3"),
             ("e..tag", "4"),
+            ("e..n", "5"),
         ] {
             assert_eq!(find(body, path).as_deref(), Some(expected), "{path}");
         }
