@@ -5,12 +5,15 @@ import type { Check } from "./check.js";
 /** What a call has in common with a flood. Each lane has its own queues. */
 export const LANES = { ordinary: 0, sameType: 1, someIdentifiers: 2, allIdentifiers: 3 };
 
-type Counts = Map<string | undefined, number>;
+/** The waiting checks of one type. The maps are nested, because building a combined key for each check is slow. */
+interface Counts {
+  total: number;
+  byIdentifier: Map<string, number>;
+}
 
 /** Counts the checks that wait for the cluster. */
 export class Backlog {
-  readonly #types: Counts = new Map();
-  readonly #identifiers: Counts = new Map();
+  readonly #byType = new Map<string | undefined, Counts>();
 
   /** @param capacity How many calls of a queue can be in flight. A type or an identifier with more is flooded. */
   constructor(private readonly capacity: number) {}
@@ -20,8 +23,11 @@ export class Backlog {
     let types = 0;
     let identifiers = 0;
     for (const { type, identifier } of checks) {
-      if (adjust(this.#types, type, 1) > this.capacity) types += 1;
-      if (adjust(this.#identifiers, `${type}\n${identifier}`, 1) > this.capacity) identifiers += 1;
+      const counts = this.#byType.get(type) ?? { total: 0, byIdentifier: new Map() };
+      if (counts.total === 0) this.#byType.set(type, counts);
+      counts.total += 1;
+      if (counts.total > this.capacity) types += 1;
+      if (adjust(counts.byIdentifier, identifier, 1) > this.capacity) identifiers += 1;
     }
     if (identifiers === 0) return types === 0 ? LANES.ordinary : LANES.sameType;
     return identifiers < checks.length ? LANES.someIdentifiers : LANES.allIdentifiers;
@@ -29,13 +35,15 @@ export class Backlog {
 
   remove(checks: readonly Check[]): void {
     for (const { type, identifier } of checks) {
-      adjust(this.#types, type, -1);
-      adjust(this.#identifiers, `${type}\n${identifier}`, -1);
+      const counts = this.#byType.get(type)!;
+      counts.total -= 1;
+      if (counts.total === 0) this.#byType.delete(type);
+      else adjust(counts.byIdentifier, identifier, -1);
     }
   }
 }
 
-function adjust(counts: Counts, name: string | undefined, change: number): number {
+function adjust(counts: Map<string, number>, name: string, change: number): number {
   const count = (counts.get(name) ?? 0) + change;
   if (count > 0) counts.set(name, count);
   else counts.delete(name);
