@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use reqwest::Url;
 
-use tallykeep_api_types::View;
+use tallykeep_api_types::ClusterStatus;
 use tallykeep_client::{Builder, Client, ConnectionString, Fallback, Request};
 
 use super::{Error, read_file};
@@ -103,9 +103,10 @@ impl Endpoints {
             && (connection.has_tls() || connection.token.is_none())
         {
             let own = build_client(connection.clone(), timeout)?;
-            let view: View = own.call(&Request::get(["admin", "cluster"])).await?.json()?;
+            let status: ClusterStatus =
+                own.call(&Request::get(["admin", "cluster"])).await?.json()?;
             let scheme = if connection.has_tls() { "https" } else { "http" };
-            let others = view.nodes.iter().filter(|node| node.member.id != view.id);
+            let others = status.nodes.iter().filter(|node| node.member.id != status.id);
             connection
                 .endpoints
                 .extend(others.map(|node| format!("{scheme}://{}", node.member.http)));

@@ -14,9 +14,10 @@ use tallykeep_primitives::limit::{Limits, OnExpiry};
 use tallykeep_primitives::terms::{LimitChanges, TermsChange};
 use tallykeep_tlog::SALT_BYTES;
 
+use super::SteadyMs;
 use super::audit::archive::ArchiveReport;
+use super::audit::fields::IndexedFields;
 use super::audit::legal_hold::LegalHold;
-use super::audit::terms::Terms;
 use super::cluster::settings::{Seed, Settings};
 use super::cluster::token::{NewToken, TokenClaim, TokenId};
 use super::limits::domain::SetDomains;
@@ -27,7 +28,7 @@ use super::object::{NamespaceId, ObjectId, ObjectRef};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
     /// The steady time at which the leader created the batch, in ms. See [`super::Clock`].
-    pub at_ms: u64,
+    pub at_ms: SteadyMs,
     /// Random bytes for the ids and the salts of the batch's audit entries.
     pub random: [u8; RANDOM_BYTES],
     /// The groups, in the order in which they are applied.
@@ -163,7 +164,7 @@ pub enum Operation {
     /// Records the heads of the audit logs whose changes have waited long enough. Proposed by the leader.
     RecordHeads {
         /// Only logs that changed at or before this steady time are recorded, in ms.
-        until_ms: u64,
+        until_ms: SteadyMs,
     },
     /// Ensures that the nodes erase all redacted texts, including texts that clients have sent again.
     Erase,
@@ -501,8 +502,8 @@ pub enum RefundScope {
 pub struct NewEntry {
     /// The shard to append to.
     pub shard: ShardRef,
-    /// Hashes for the index: one for each [`Field`](super::Field) that the entry has.
-    pub terms: Terms,
+    /// The values of the entry's indexed fields.
+    pub indexed: IndexedFields,
     /// The JSON fields that follow `id` and `timestamp` in the entry's object, without braces:
     /// `"type":"api_request","action":"api_call",…`.
     pub fields: Bytes,
@@ -547,7 +548,7 @@ pub struct ImportedEntry {
     /// The entry's time, in ms since the Unix epoch.
     pub at_ms: u64,
     /// The values of the entry's indexed fields.
-    pub terms: Terms,
+    pub indexed: IndexedFields,
     /// The entry's JSON object, stored unchanged. It begins with the id: `{"id":"…",…`.
     pub body: Bytes,
 }

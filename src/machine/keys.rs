@@ -41,6 +41,7 @@
 
 use sha2::{Digest, Sha256};
 
+use super::SteadyMs;
 use super::cluster::token::TokenId;
 use super::limits::usage_log;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
@@ -96,27 +97,31 @@ pub const USAGE: &[u8] = b"usage";
 /// The key of the row with the checkpoints that outside witnesses have cosigned. Absent until the first one is stored.
 pub const WITNESSES: &[u8] = b"witnesses";
 
-/// The kind of an alarm, which is a row that schedules work for a given time. The alarms of shards, tasks and commit
-/// deadlines use Unix time, and all others use steady time.
+/// The kind of an alarm, which is a row that schedules work for a given date. [`SteadyAlarm`] has the other kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
-    /// Schedules the removal of a limiter cell's expired counters.
-    Window = 0,
     /// Schedules the expiry of a shard's entries. The alarm's time is the oldest entry's timestamp, so the work is due
     /// one retention period later.
     Shard = 1,
     /// Like [`Self::Shard`], for the usage logs, which have their own retention.
     UsageShard = 2,
+    /// Schedules the removal of an expired reservation that is kept for a late commit.
+    CommitDeadline = 7,
+    /// Schedules a [task](super::limits::schedule).
+    Task = 5,
+}
+
+/// The kind of an alarm that uses steady time. Its numbers must differ from those of [`Alarm`], whose table it shares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SteadyAlarm {
+    /// Schedules the removal of a limiter cell's expired counters.
+    Window = 0,
     /// Schedules the removal of idempotency keys.
     Key = 6,
     /// Schedules the expiry or the removal of a reservation.
     Reservation = 3,
-    /// Schedules the removal of an expired reservation that is kept for a late commit.
-    CommitDeadline = 7,
     /// Marks a shard whose head is not yet recorded in the ledger. The alarm's time is when the shard changed.
     Head = 4,
-    /// Schedules a [task](super::limits::schedule).
-    Task = 5,
 }
 
 /// The length of an object's key, in bytes.
@@ -302,13 +307,27 @@ pub fn alarm_range(kind: Alarm, from_ms: u64, to_ms: u64) -> (Vec<u8>, Vec<u8>) 
     (alarm(kind, from_ms, &[]), alarm(kind, to_ms.saturating_add(1), &[]))
 }
 
+/// Like [`alarm`], for steady time.
+pub fn steady_alarm(kind: SteadyAlarm, at_ms: SteadyMs, subject: &[u8]) -> Vec<u8> {
+    [&[kind as u8][..], &at_ms.get().to_be_bytes(), subject].concat()
+}
+
+/// Like [`alarm_range`], for steady time.
+pub fn steady_alarm_range(
+    kind: SteadyAlarm,
+    from_ms: SteadyMs,
+    to_ms: SteadyMs,
+) -> (Vec<u8>, Vec<u8>) {
+    (steady_alarm(kind, from_ms, &[]), steady_alarm(kind, to_ms.saturating_add(1), &[]))
+}
+
 /// Returns the key range of the alarms of `kind` from the key `cursor` to `to_ms`, inclusive. An empty cursor is the
 /// beginning.
 ///
 /// A cursor is a key rather than a time because many alarms are due together, for example at midnight. Each tick would
 /// otherwise step over all rows that the earlier ticks have deleted.
-pub fn alarm_range_from(kind: Alarm, cursor: &[u8], to_ms: u64) -> (Vec<u8>, Vec<u8>) {
-    let (first, to) = alarm_range(kind, 0, to_ms);
+pub fn alarm_range_from(kind: SteadyAlarm, cursor: &[u8], to_ms: SteadyMs) -> (Vec<u8>, Vec<u8>) {
+    let (first, to) = steady_alarm_range(kind, SteadyMs::ZERO, to_ms);
     (first.max(cursor.to_vec()), to)
 }
 
@@ -330,24 +349,29 @@ pub fn split_alarm(key: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// Returns the smallest id of a reservation whose initial expiry is `at_ms`, in ms.
-pub fn min_id_at(at_ms: u64) -> [u8; 16] {
-    (u128::from(at_ms) << 80).to_be_bytes()
+pub fn min_id_at(at_ms: SteadyMs) -> [u8; 16] {
+    (u128::from(at_ms.get()) << 80).to_be_bytes()
 }
 
-/// Returns the time in the first 48 bits of an id, in ms: an entry's timestamp, or a reservation's initial expiry.
+/// Returns the time in the first 48 bits of an id, in ms, such as an entry's timestamp.
 pub fn id_time_ms(id: &[u8]) -> u64 {
     id.iter().take(6).fold(0, |ms, byte| ms << 8 | u64::from(*byte))
 }
 
+/// Returns the initial expiry of the reservation with this id.
+pub fn initial_expiry_ms(id: &[u8]) -> SteadyMs {
+    SteadyMs::new(id_time_ms(id))
+}
+
 /// Returns the key of an alarm row that lists a client's idempotency keys. Its subject is `number ‖ client`.
-pub fn idempotency_alarm(at_ms: u64, number: u64, client: &[u8; 16]) -> Vec<u8> {
-    alarm(Alarm::Key, at_ms, &[&number.to_be_bytes()[..], client].concat())
+pub fn idempotency_alarm(at_ms: SteadyMs, number: u64, client: &[u8; 16]) -> Vec<u8> {
+    steady_alarm(SteadyAlarm::Key, at_ms, &[&number.to_be_bytes()[..], client].concat())
 }
 
 /// Splits the key of an alarm for idempotency keys into the time and the client.
-pub fn split_idempotency_alarm(alarm: &[u8]) -> Option<(u64, [u8; 16])> {
+pub fn split_idempotency_alarm(alarm: &[u8]) -> Option<(SteadyMs, [u8; 16])> {
     let (at_ms, subject) = split_alarm(alarm)?;
-    Some((at_ms, subject.get(8..)?.try_into().ok()?))
+    Some((SteadyMs::new(at_ms), subject.get(8..)?.try_into().ok()?))
 }
 
 /// Returns the key of an audit entry: `shard ‖ sequence`.

@@ -46,11 +46,12 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 pub use audit::entry::{daily_shard, day_name, entry_id, parse_day, utc_day};
+pub use audit::fields::{Field, IndexedFields};
 pub use audit::legal_hold::{LegalHold, LegalHolds};
-pub use audit::terms::{Field, Terms};
 pub use cluster::clock::Clock;
 pub use cluster::quota::{NamespaceSize, Quota, Quotas};
 pub use cluster::settings::*;
+pub use cluster::steady::SteadyMs;
 pub use cluster::token::{NewToken, StoredToken, Token, TokenId, TokenPurpose};
 pub use cluster::version::{
     SINCE_0_4, VERSION_MAX, VERSION_MIN, check_state_version, check_version,
@@ -70,7 +71,7 @@ use crate::format::{
     TICK_CATCH_UP_ROWS_MAX, TICK_CATCH_UP_TASKS_MAX, TICK_ROWS_MAX, TICK_TASKS_MAX,
 };
 use audit::{archive, entry, head, import, legal_hold, redaction, signers, witnesses};
-use cluster::idempotency::{KeyStore, KeyTotals};
+use cluster::idempotency::{IdempotencyStore, KeyTotals};
 use cluster::quota::StorageUse;
 use cluster::session::{GroupStatus, Sessions};
 use cluster::token::TokenTotals;
@@ -86,7 +87,7 @@ pub struct Machine {
     registers: Registers,
     settings: Settings,
     sessions: Sessions,
-    keys: KeyStore,
+    idempotency: IdempotencyStore,
     tokens: TokenTotals,
     usage: StorageUse,
     reservations: Reservations,
@@ -98,7 +99,7 @@ pub struct Machine {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Registers {
     /// The steady time of the last batch, in ms.
-    steady_ms: u64,
+    steady_ms: SteadyMs,
     /// The cluster's clock: the mapping from steady time to Unix time.
     clock: Clock,
     /// The counter in the id of the next audit entry within the current millisecond.
@@ -169,7 +170,7 @@ impl Transaction<'_> {
     }
 
     /// Returns the steady time of the batch, in ms.
-    fn steady_ms(&self) -> u64 {
+    fn steady_ms(&self) -> SteadyMs {
         self.registers.steady_ms
     }
 
@@ -235,9 +236,9 @@ impl Transaction<'_> {
 
     /// Generates the id of a new reservation. The id contains a counter that may wrap around, but not among reservations
     /// that expire at the same time.
-    fn next_reservation_id(&mut self, expires_ms: u64) -> [u8; 16] {
+    fn next_reservation_id(&mut self, expires_ms: SteadyMs) -> [u8; 16] {
         let number = self.reservations.next_number();
-        self.build_id(expires_ms, number as u32)
+        self.build_id(expires_ms.get(), number as u32)
     }
 
     fn build_id(&self, at_ms: u64, number: u32) -> [u8; 16] {
@@ -326,7 +327,7 @@ impl Machine {
             registers: Registers::load(view)?,
             settings: Settings::load(view)?,
             sessions: Sessions::load(view)?,
-            keys: KeyStore::load(view)?,
+            idempotency: IdempotencyStore::load(view)?,
             tokens: TokenTotals::load(view)?,
             usage: StorageUse::load(view)?,
             reservations: Reservations::load(view)?,
@@ -349,7 +350,7 @@ impl Machine {
     }
 
     /// Returns the steady time of the last batch, in ms.
-    pub fn steady_ms(&self) -> u64 {
+    pub fn steady_ms(&self) -> SteadyMs {
         self.registers.steady_ms
     }
 
@@ -384,21 +385,22 @@ impl Machine {
             self.registers.id_counter = self.registers.clock.first_id_counter();
         }
         let commands = batch.groups.iter().map(|group| group.commands.len()).sum();
-        let (mut tx, sessions, keys) = self.begin(Overlay::new(view, commands), batch.random);
+        let (mut tx, sessions, idempotency) =
+            self.begin(Overlay::new(view, commands), batch.random);
         let mut outcomes = Vec::with_capacity(batch.groups.len());
         for group in &batch.groups {
             outcomes.push(match group.session {
                 NO_SESSION => {
                     let commands = group.commands.iter();
                     let done = commands.map(|command| {
-                        into_outcome(apply_system_command(&mut tx, sessions, keys, command))
+                        into_outcome(apply_system_command(&mut tx, sessions, idempotency, command))
                     });
                     GroupOutcome::Done(done.collect::<io::Result<_>>()?)
                 }
-                _ => apply_session_group(&mut tx, sessions, keys, group)?,
+                _ => apply_session_group(&mut tx, sessions, idempotency, group)?,
             });
             // Flushed after each group, so that the rows do not depend on how groups are batched.
-            keys.write_pending(&mut tx.rows);
+            idempotency.write_pending(&mut tx.rows);
         }
         let Transaction { mut rows, usage, reservations, mut events, .. } = tx;
         reservations.write_changes(&mut rows);
@@ -418,9 +420,17 @@ impl Machine {
         &'a mut self,
         rows: Overlay<'a>,
         random: [u8; RANDOM_BYTES],
-    ) -> (Transaction<'a>, &'a mut Sessions, &'a mut KeyStore) {
-        let Self { registers, settings, sessions, keys, tokens, usage, reservations, version } =
-            self;
+    ) -> (Transaction<'a>, &'a mut Sessions, &'a mut IdempotencyStore) {
+        let Self {
+            registers,
+            settings,
+            sessions,
+            idempotency,
+            tokens,
+            usage,
+            reservations,
+            version,
+        } = self;
         let tx = Transaction {
             rows,
             registers,
@@ -435,7 +445,7 @@ impl Machine {
             type_hashes: RefCell::default(),
             events: Vec::new(),
         };
-        (tx, sessions, keys)
+        (tx, sessions, idempotency)
     }
 }
 
@@ -443,7 +453,7 @@ impl Machine {
 fn apply_session_group(
     tx: &mut Transaction,
     sessions: &mut Sessions,
-    keys: &mut KeyStore,
+    idempotency: &mut IdempotencyStore,
     group: &Group,
 ) -> io::Result<GroupOutcome> {
     let Group { session, sequence, acked_below, commands } = group;
@@ -464,7 +474,9 @@ fn apply_session_group(
     }
     let results = commands.iter().map(|command| match command {
         Command::One(operation) => Ok(operation.apply(tx)?),
-        Command::Several { key: Some(key), operations } => keys.apply_once(tx, key, operations),
+        Command::Several { key: Some(key), operations } => {
+            idempotency.apply_once(tx, key, operations)
+        }
         Command::Several { key: None, operations } => {
             let mut results = Vec::with_capacity(operations.len());
             for operation in operations {
@@ -492,7 +504,7 @@ fn apply_session_group(
 fn apply_system_command(
     tx: &mut Transaction,
     sessions: &mut Sessions,
-    keys: &mut KeyStore,
+    idempotency: &mut IdempotencyStore,
     command: &Command,
 ) -> ApplyResult<Outcome> {
     let steady_ms = tx.steady_ms();
@@ -505,7 +517,7 @@ fn apply_system_command(
         }
         Command::Tick => {
             sessions.expire(&mut tx.rows, steady_ms);
-            tick(tx, keys)
+            tick(tx, idempotency)
         }
         Command::Seed(seed) => settings::apply_seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
@@ -520,7 +532,7 @@ fn apply_system_command(
 }
 
 /// Removes expired data, up to the limits of one tick.
-fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> ApplyResult<Outcome> {
+fn tick(tx: &mut Transaction, idempotency: &mut IdempotencyStore) -> ApplyResult<Outcome> {
     let steady_ms = tx.steady_ms();
     let Arrivals { operations, tasks } = tx.registers.arrivals.take().unwrap_or_default();
     // Ticks may visit a row twice: they expire a reservation and later remove it, and do the same with a period.
@@ -532,7 +544,7 @@ fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> ApplyResult<Outcome> {
     stats.more |= reservation::remove_abandoned(tx, rows_max)?;
     stats.more |= schedule::run_due(tx, tasks_max)?;
     audit::remove_expired(tx, rows_max, &mut stats)?;
-    stats.more |= keys.remove_expired(&mut tx.rows, steady_ms, rows_max)?;
+    stats.more |= idempotency.remove_expired(&mut tx.rows, steady_ms, rows_max)?;
     tx.registers.arrivals = stats.more.then(Arrivals::default);
     tx.events.push(Event::Ticked(stats));
     Ok(Outcome::Ticked(stats))
@@ -543,20 +555,22 @@ fn tick(tx: &mut Transaction, keys: &mut KeyStore) -> ApplyResult<Outcome> {
 ///
 /// # Errors
 /// If the view cannot be read.
-pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
+pub fn next_tick_ms(view: &dyn View, until_ms: SteadyMs) -> io::Result<Option<SteadyMs>> {
     let first = |(from, to): (Vec<u8>, Vec<u8>)| -> io::Result<Option<u64>> {
         let rows = view.scan(Table::Alarm, &from, &to, 1)?;
         let at_ms = rows.first().and_then(|(key, _)| keys::split_alarm(key));
         Ok(at_ms.map(|(at_ms, _)| at_ms))
     };
+    let first_steady = |range| first(range).map(|at_ms| at_ms.map(SteadyMs::new));
     let Registers { window_cursor, clock, .. } = Registers::load(view)?;
-    let window = first(keys::alarm_range_from(keys::Alarm::Window, &window_cursor, until_ms))?;
+    let window =
+        first_steady(keys::alarm_range_from(keys::SteadyAlarm::Window, &window_cursor, until_ms))?;
     // Shard alarms are dates. If an archive is configured, ticks do not handle them.
     let SettingsRecord { settings, awaited, .. } = SettingsRecord::load(view)?;
     let confirmed_ms = clock.to_confirmed_ms(until_ms);
     let when_confirmed =
         |at_ms: u64| clock.to_steady_ms(at_ms.saturating_add(clock.unconfirmed_ms));
-    let shard = |kind, kept_ms: u64| -> io::Result<Option<u64>> {
+    let shard = |kind, kept_ms: u64| -> io::Result<Option<SteadyMs>> {
         if settings.archive.is_some() || !awaited.is_empty() {
             return Ok(None);
         }
@@ -571,14 +585,18 @@ pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     let known = KeyTotals::load(view)?;
     let key = match known.alarms {
         0 => None,
-        _ => first(keys::alarm_range_from(keys::Alarm::Key, &known.cursor, until_ms))?,
+        _ => first_steady(keys::alarm_range_from(keys::SteadyAlarm::Key, &known.cursor, until_ms))?,
     };
     let reserved = reservation::load_totals(view)?;
     let reservations = match reserved.reservations {
         0 => [None, None],
         _ => [
             reservation::next_scan_due_ms(view, &reserved, until_ms)?,
-            first(keys::alarm_range(keys::Alarm::Reservation, reserved.from_ms, until_ms))?,
+            first_steady(keys::steady_alarm_range(
+                keys::SteadyAlarm::Reservation,
+                reserved.from_ms,
+                until_ms,
+            ))?,
         ],
     };
     let deadline =
@@ -587,12 +605,12 @@ pub fn next_tick_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
 }
 
 /// Extends the hash chain by a batch's time and writes. Each key and each value is preceded by its length.
-fn extend_hash(previous_hash: [u8; 32], at_ms: u64, writes: &[Write]) -> [u8; 32] {
+fn extend_hash(previous_hash: [u8; 32], at_ms: SteadyMs, writes: &[Write]) -> [u8; 32] {
     // Hashes one buffer, because many small updates cost more than the hash itself. Most rows are shorter than 128
     // bytes.
     let mut hashed = Vec::with_capacity(64 + 128 * writes.len());
     hashed.extend_from_slice(&previous_hash);
-    hashed.extend_from_slice(&at_ms.to_be_bytes());
+    hashed.extend_from_slice(&at_ms.get().to_be_bytes());
     for write in writes {
         let (kind, table, fields): (_, _, [&[u8]; 2]) = match write {
             Write::Put { table, key, value } => (0, table, [key, value]),

@@ -327,9 +327,9 @@ pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
     tasks.spawn("version", version::upgrade_command_version(node.clone(), leader.clone()));
     let quota_warnings = Arc::new(QuotaWarnings::default());
     let warnings = quota_warnings.clone();
-    node.on_events(move |now_ms, events| {
+    node.on_events(move |steady_ms, events| {
         observe::count_tick_events(events);
-        warnings.record_events(now_ms, events);
+        warnings.record_events(steady_ms, events);
     });
     let node = node.clone();
     let bindings_agree = Arc::default();

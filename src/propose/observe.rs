@@ -88,7 +88,7 @@ pub(super) fn measure_expiry_delay_ms(node: &Node) -> io::Result<u64> {
         Leadership::Local { .. } => next_tick_ms(node.state(), node.steady_ms())?,
         _ => None,
     };
-    let overdue_ms = alarm.map_or(0, |at_ms| node.steady_ms().saturating_sub(at_ms));
+    let overdue_ms = alarm.map_or(0, |at_ms| node.steady_ms().duration_since_ms(at_ms));
     gauges().alarm_overdue_seconds.set(overdue_ms as f64 / 1000.0);
     Ok(overdue_ms)
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use tallykeep_machine::{Event, NamespaceId, NearQuota, ObjectId};
+use tallykeep_machine::{Event, NamespaceId, NearQuota, ObjectId, SteadyMs};
 
 use crate::bounds::{QUOTA_REACHED_MS, QUOTA_WARNING_MS, QUOTA_WARNINGS_MAX};
 
@@ -17,50 +17,50 @@ pub(super) struct QuotaWarnings {
 }
 
 struct Warning {
-    /// When the last write was accepted or rejected, in ms since the Unix epoch.
-    at_ms: u64,
+    /// When the last write was accepted or rejected.
+    at_ms: SteadyMs,
     /// When the quota last rejected a write, if it has.
-    rejected_at_ms: Option<u64>,
+    rejected_at_ms: Option<SteadyMs>,
 }
 
 impl QuotaWarnings {
-    /// Updates the warnings from the events of a batch with the timestamp `now_ms`.
-    pub(super) fn record_events(&self, now_ms: u64, events: &[Event]) {
+    /// Updates the warnings from the events of a batch with the timestamp `steady_ms`.
+    pub(super) fn record_events(&self, steady_ms: SteadyMs, events: &[Event]) {
         for event in events {
             match event {
                 // The quotas may have changed. Warnings come back with the next writes.
                 Event::Configured => self.warnings.lock().clear(),
-                Event::NearQuota(near) => self.record_warning(now_ms, near),
+                Event::NearQuota(near) => self.record_warning(steady_ms, near),
                 Event::Ticked(_) => {}
             }
         }
     }
 
-    fn record_warning(&self, now_ms: u64, near: &NearQuota) {
+    fn record_warning(&self, steady_ms: SteadyMs, near: &NearQuota) {
         let mut warnings = self.warnings.lock();
         let key = (near.namespace, near.object);
         if warnings.len() >= QUOTA_WARNINGS_MAX && !warnings.contains_key(&key) {
-            warnings.retain(|_, warning| warning.is_recent(now_ms));
+            warnings.retain(|_, warning| warning.is_recent(steady_ms));
             if warnings.len() >= QUOTA_WARNINGS_MAX {
                 return;
             }
         }
-        let before = warnings.get(&key).filter(|warning| warning.is_recent(now_ms));
+        let before = warnings.get(&key).filter(|warning| warning.is_recent(steady_ms));
         let rejected_at_ms = before.and_then(|before| before.rejected_at_ms);
         if before.is_none() || (near.is_rejected && rejected_at_ms.is_none()) {
             log_warning(near);
         }
-        let rejected_at_ms = near.is_rejected.then_some(now_ms).or(rejected_at_ms);
-        warnings.insert(key, Warning { at_ms: now_ms, rejected_at_ms });
+        let rejected_at_ms = near.is_rejected.then_some(steady_ms).or(rejected_at_ms);
+        warnings.insert(key, Warning { at_ms: steady_ms, rejected_at_ms });
     }
 
     /// Returns the namespaces that are near a quota. The value is true if a quota has recently rejected a write.
-    pub(super) fn namespaces_near_quota(&self, now_ms: u64) -> BTreeMap<NamespaceId, bool> {
+    pub(super) fn namespaces_near_quota(&self, steady_ms: SteadyMs) -> BTreeMap<NamespaceId, bool> {
         let mut warnings = self.warnings.lock();
-        warnings.retain(|_, warning| warning.is_recent(now_ms));
+        warnings.retain(|_, warning| warning.is_recent(steady_ms));
         let mut namespaces = BTreeMap::<_, bool>::new();
         for ((namespace, _), warning) in &*warnings {
-            let is_recent = |at_ms| now_ms.saturating_sub(at_ms) < QUOTA_REACHED_MS;
+            let is_recent = |at_ms| steady_ms.duration_since_ms(at_ms) < QUOTA_REACHED_MS;
             *namespaces.entry(*namespace).or_default() |=
                 warning.rejected_at_ms.is_some_and(is_recent);
         }
@@ -69,8 +69,8 @@ impl QuotaWarnings {
 }
 
 impl Warning {
-    fn is_recent(&self, now_ms: u64) -> bool {
-        now_ms < self.at_ms.saturating_add(QUOTA_WARNING_MS)
+    fn is_recent(&self, steady_ms: SteadyMs) -> bool {
+        steady_ms < self.at_ms.saturating_add(QUOTA_WARNING_MS)
     }
 }
 
@@ -116,15 +116,19 @@ mod tests {
     #[test]
     fn quota_warnings_expire_and_are_bounded_in_number() {
         let warnings = QuotaWarnings::default();
-        let has_rejected =
-            |now_ms| warnings.namespaces_near_quota(now_ms).get(&NamespaceId([1; 8])).copied();
-        let count = |now_ms| {
-            warnings.namespaces_near_quota(now_ms);
+        let has_rejected = |steady_ms| {
+            warnings
+                .namespaces_near_quota(SteadyMs::new(steady_ms))
+                .get(&NamespaceId([1; 8]))
+                .copied()
+        };
+        let count = |steady_ms| {
+            warnings.namespaces_near_quota(SteadyMs::new(steady_ms));
             warnings.warnings.lock().len() as u64
         };
-        let record = |now_ms, near: Vec<NearQuota>| {
+        let record = |steady_ms, near: Vec<NearQuota>| {
             let events: Vec<_> = near.into_iter().map(Event::NearQuota).collect();
-            warnings.record_events(now_ms, &events);
+            warnings.record_events(SteadyMs::new(steady_ms), &events);
         };
         assert_eq!(has_rejected(0), None);
         record(5, vec![near(1), near(2), NearQuota { object: None, ..near(0) }]);
@@ -139,7 +143,7 @@ mod tests {
         let later_ms = 10 + QUOTA_WARNING_MS;
         record(later_ms, vec![near(u64::MAX)]);
         assert_eq!(count(later_ms), 1);
-        warnings.record_events(later_ms, &[Event::Configured]);
+        warnings.record_events(SteadyMs::new(later_ms), &[Event::Configured]);
         assert_eq!(count(later_ms), 0);
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use tallykeep_machine::{Command, Group, GroupOutcome, Outcome, next_tick_ms};
+use tallykeep_machine::{Command, Group, GroupOutcome, Outcome, SteadyMs, next_tick_ms};
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::metrics::metrics;
 
@@ -48,7 +48,7 @@ pub(super) async fn keep_clock_started(node: Node, leader: LeaderQueue) {
 /// Proposes a tick whenever data is due to expire, while this node is the leader. Runs until dropped.
 pub(super) async fn propose_ticks(node: Node, leader: LeaderQueue) {
     // A new cluster has no time yet. If this fails, the node is stopping.
-    let _ = node.progress().wait_for(|progress| progress.steady_ms > 0).await;
+    let _ = node.progress().wait_for(|progress| progress.steady_ms > SteadyMs::ZERO).await;
     let mut latest_ms = node.steady_ms() + TICK_INTERVAL_MS_MAX;
     let mut ticks = 1;
     loop {
@@ -66,14 +66,14 @@ pub(super) async fn propose_ticks(node: Node, leader: LeaderQueue) {
                 continue;
             }
         };
-        let now_ms = node.steady_ms();
-        if now_ms < due {
-            sleep(POLL_INTERVAL.min(Duration::from_millis(due - now_ms))).await;
+        let steady_ms = node.steady_ms();
+        if steady_ms < due {
+            sleep(POLL_INTERVAL.min(Duration::from_millis(due.duration_since_ms(steady_ms)))).await;
             continue;
         }
-        metrics().alarm_lateness.observe((now_ms - due) as f64 / 1000.0);
-        if now_ms >= latest_ms {
-            latest_ms = now_ms + TICK_INTERVAL_MS_MAX;
+        metrics().alarm_lateness.observe(steady_ms.duration_since_ms(due) as f64 / 1000.0);
+        if steady_ms >= latest_ms {
+            latest_ms = steady_ms + TICK_INTERVAL_MS_MAX;
         }
         match leader.submit(Group::outside_session(vec![Command::Tick; ticks])).await {
             Ok(GroupOutcome::Done(outcomes)) => {

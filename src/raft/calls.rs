@@ -13,7 +13,7 @@ use tallykeep_peer::Router;
 use super::consensus::read::ReadIndex;
 use super::consensus::snapshot::{BeginSnapshot, Chunk, EndSnapshot};
 use super::membership::change::ChangeError;
-use super::membership::join::Grant;
+use super::membership::join::RejoinPermit;
 use super::membership::peers::Status;
 use super::node::Node;
 use super::recovery::history::{CompareReply, Position};
@@ -43,7 +43,7 @@ tallykeep_peer::calls! {
     COMPARE = 11: Option<Position> => CompareReply;
     /// Requests permission to rejoin after a loss of data. The request is the newest command version that the caller
     /// supports.
-    REJOIN = 12: u8 => Option<Grant>;
+    REJOIN = 12: u8 => Option<RejoinPermit>;
     /// Requests a membership change. Sent to the leader.
     CHANGE = 13: Change => Result<MembersResponse, ChangeError>;
     /// Returns once the peer is no longer the leader. Followers keep this call open, so that the broken connection
@@ -96,7 +96,7 @@ pub fn add_routes(
         Ok(inner.history.handle_compare(position))
     });
     router.register(REJOIN, inner, async |inner, from, version_max| {
-        inner.grant_rejoin(from, version_max).await
+        inner.permit_rejoin(from, version_max).await
     });
     router.register(CHANGE, inner, async |inner, _, change| Ok(inner.execute_change(change).await));
     router.register(RESIGNED, inner, async |inner, _, ()| {

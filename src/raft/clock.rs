@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use tallykeep_api_types as api;
+use tallykeep_machine::SteadyMs;
 use tallykeep_machine::format::{CLOCK_ERROR_MS_MAX, CLOCK_SET_SINCE_MS};
 use tallykeep_primitives::bounds::CLOCK_SKEW_MS_MAX;
 
@@ -34,7 +35,7 @@ const SAMPLE_ERROR_MS_MAX: u64 = 250;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SteadyTime {
     /// The time, in ms.
-    pub ms: u64,
+    pub ms: SteadyMs,
     /// Number of times that the cluster's clock had been set when this reading was taken. See
     /// [`tallykeep_machine::Clock::moves`].
     pub moves: u64,
@@ -55,7 +56,7 @@ pub(super) struct PeerClock {
 #[derive(Clone, Copy, Debug)]
 pub struct BatchTime {
     /// The steady time, in ms.
-    pub steady_ms: u64,
+    pub steady_ms: SteadyMs,
     /// The Unix time, in ms, to which the cluster's clock must be set before the batch is applied. `None` unless all
     /// nodes have lost track of the time.
     pub start_at_ms: Option<u64>,
@@ -99,7 +100,7 @@ impl Timekeeper {
             let step = Duration::from_micros(step_us.unsigned_abs());
             self.steady += if step_us < 0 { passed - step } else { passed + step };
         }
-        let stamp = Duration::from_millis(progress.steady_ms);
+        let stamp = Duration::from_millis(progress.steady_ms.get());
         if progress.clock.moves > self.moves {
             self.steady = stamp;
             self.moves = progress.clock.moves;
@@ -117,7 +118,7 @@ impl Timekeeper {
         // timestamps of a later leader already include the time that has passed.
         let has_set_clock = progress.term == stamp.term && progress.clock.moves > stamp.moves;
         if has_set_clock && to_millis(passed) <= CLOCK_ERROR_MS_MAX {
-            self.steady = Duration::from_millis(progress.steady_ms) + passed;
+            self.steady = Duration::from_millis(progress.steady_ms.get()) + passed;
             self.is_known = true;
         }
     }
@@ -132,7 +133,7 @@ impl Timekeeper {
         let best =
             usable.max_by_key(|(is_leader, time)| (time.moves, time.is_known, *is_leader, time.ms));
         if let Some((_, SteadyTime { ms, moves, is_known })) = best {
-            self.steady = Duration::from_millis(ms);
+            self.steady = Duration::from_millis(ms.get());
             self.moves = moves;
             self.is_known = is_known;
         }
@@ -146,8 +147,8 @@ impl Timekeeper {
             near.map_or(0, |wall_ms| wall_ms.wrapping_sub(cluster_ms).cast_signed() * 1000);
     }
 
-    fn steady_ms(&self) -> u64 {
-        to_millis(self.steady)
+    fn steady_ms(&self) -> SteadyMs {
+        SteadyMs::new(to_millis(self.steady))
     }
 }
 
@@ -182,12 +183,12 @@ impl Node {
     }
 
     /// Returns the cluster's steady time, in ms. Use it to measure elapsed time.
-    pub fn steady_ms(&self) -> u64 {
+    pub fn steady_ms(&self) -> SteadyMs {
         self.inner.lock_timekeeper().0.steady_ms()
     }
 
     /// Returns the cluster's clock and its steady time in ms, both read at the same moment.
-    pub fn read_clock(&self) -> (tallykeep_machine::Clock, u64) {
+    pub fn read_clock(&self) -> (tallykeep_machine::Clock, SteadyMs) {
         let (keeper, progress) = self.inner.lock_timekeeper();
         (progress.clock, keeper.steady_ms())
     }
@@ -229,7 +230,7 @@ impl Node {
         }
         let mut start_at_ms = None;
         if !inner.steady_time().is_known {
-            if inner.progress.borrow().steady_ms == 0 {
+            if inner.progress.borrow().steady_ms == SteadyMs::ZERO {
                 let wall_ms = inner.agreed_wall_ms()?;
                 let (mut keeper, _) = inner.lock_timekeeper();
                 keeper.steady = Duration::from_millis(wall_ms);
@@ -269,7 +270,7 @@ impl Inner {
 
     fn now_ms(&self) -> u64 {
         let (keeper, progress) = self.lock_timekeeper();
-        match keeper.is_known || progress.steady_ms > 0 {
+        match keeper.is_known || progress.steady_ms > SteadyMs::ZERO {
             true => progress.clock.to_unix_ms(keeper.steady_ms()),
             false => self.clock.wall_ms(),
         }
@@ -290,7 +291,7 @@ impl Inner {
 
     /// Returns the steady time, in ms, that the leader of `term` uses for reads. Returns `None` while the leader's
     /// first batch may still set the cluster's clock.
-    pub(super) fn steady_ms_for_reads(&self, term: u64) -> Option<u64> {
+    pub(super) fn steady_ms_for_reads(&self, term: u64) -> Option<SteadyMs> {
         let (keeper, _) = self.lock_timekeeper();
         (keeper.is_known || keeper.stamped_term == term).then_some(keeper.steady_ms())
     }
@@ -335,7 +336,7 @@ impl Inner {
             }
             // Before a node is ready, its view of the cluster's clock may be outdated. But a new cluster waits for the
             // clocks.
-            let is_new = self.progress.borrow().steady_ms == 0;
+            let is_new = self.progress.borrow().steady_ms == SteadyMs::ZERO;
             if self.ready().is_ok() || (is_new && leadership != Leadership::Unknown) {
                 log_warnings(&report, &mut logged);
             }
@@ -377,10 +378,10 @@ mod tests {
         for second in 0..seconds {
             let true_ms = NOW_MS + second * 1000;
             let wall_ms = true_ms.saturating_add_signed(offset_ms(second.cast_signed()));
-            keeper.slew_towards(keeper.steady_ms(), Some(wall_ms));
+            keeper.slew_towards(keeper.steady_ms().get(), Some(wall_ms));
             keeper.advance(Duration::from_secs(second + 1), &Progress::default());
         }
-        keeper.steady_ms().cast_signed() - (NOW_MS + seconds * 1000).cast_signed()
+        keeper.steady_ms().get().cast_signed() - (NOW_MS + seconds * 1000).cast_signed()
     }
 
     #[test]
@@ -398,28 +399,29 @@ mod tests {
     fn a_long_process_pause_makes_the_cluster_time_unknown() {
         let mut keeper = synchronized_keeper();
         keeper.advance(Duration::from_mins(10), &Progress::default());
-        assert_eq!((keeper.is_known, keeper.steady_ms()), (true, NOW_MS + 600_000));
+        assert_eq!((keeper.is_known, keeper.steady_ms().get()), (true, NOW_MS + 600_000));
         keeper.advance(Duration::from_hours(1), &Progress::default());
-        assert_eq!((keeper.is_known, keeper.steady_ms()), (false, NOW_MS + 600_000));
+        assert_eq!((keeper.is_known, keeper.steady_ms().get()), (false, NOW_MS + 600_000));
     }
 
     /// `moves` counts the clock adjustments that a node has applied. This node has applied one, so
     /// it must ignore the time of a peer that has applied none.
     #[test]
     fn peer_times_from_before_a_clock_adjustment_are_ignored() {
-        let mut progress = Progress { steady_ms: NOW_MS - HOUR_MS, ..Progress::default() };
+        let mut progress =
+            Progress { steady_ms: SteadyMs::new(NOW_MS - HOUR_MS), ..Progress::default() };
         progress.clock.moves = 1;
         let mut keeper = synchronized_keeper();
         keeper.advance(Duration::ZERO, &progress);
         let peer = |ms, moves| PeerClock {
             id: 2,
             wall_ms: 0,
-            steady: SteadyTime { ms, moves, is_known: true },
+            steady: SteadyTime { ms: SteadyMs::new(ms), moves, is_known: true },
         };
         keeper.adopt_peer_time(&[peer(NOW_MS, 0)], Some(2));
-        assert_eq!((keeper.is_known, keeper.steady_ms()), (false, NOW_MS - HOUR_MS));
+        assert_eq!((keeper.is_known, keeper.steady_ms().get()), (false, NOW_MS - HOUR_MS));
         keeper.adopt_peer_time(&[peer(NOW_MS, 0), peer(NOW_MS - 7, 1)], None);
-        assert_eq!((keeper.is_known, keeper.steady_ms()), (true, NOW_MS - 7));
+        assert_eq!((keeper.is_known, keeper.steady_ms().get()), (true, NOW_MS - 7));
     }
 
     /// This node leads Raft term 4 and proposes a batch that sets the clock. The batch takes three
@@ -429,14 +431,21 @@ mod tests {
     fn the_time_taken_to_commit_a_clock_change_is_added_to_cluster_time_only_once() {
         let start_at_ms = Some(NOW_MS);
         let made_at = Duration::ZERO;
-        let stamp = BatchTime { steady_ms: NOW_MS - 500, start_at_ms, term: 4, moves: 0, made_at };
+        let stamp = BatchTime {
+            steady_ms: SteadyMs::new(NOW_MS - 500),
+            start_at_ms,
+            term: 4,
+            moves: 0,
+            made_at,
+        };
         for (term, steady_ms, is_known) in [(4, NOW_MS, true), (5, NOW_MS + 3000, false)] {
-            let mut progress = Progress { term, steady_ms, ..Progress::default() };
+            let mut progress =
+                Progress { term, steady_ms: SteadyMs::new(steady_ms), ..Progress::default() };
             progress.clock.moves = 1;
             let mut keeper = Timekeeper::default();
             keeper.advance(Duration::from_secs(3), &progress);
             keeper.record_own_batch(stamp, &progress);
-            assert_eq!((keeper.steady_ms(), keeper.is_known), (NOW_MS + 3000, is_known));
+            assert_eq!((keeper.steady_ms().get(), keeper.is_known), (NOW_MS + 3000, is_known));
         }
     }
 

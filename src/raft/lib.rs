@@ -135,7 +135,7 @@ fn openraft_config(settings: &RaftSettings) -> io::Result<Config> {
         enable_elect: false,
         // A restarted leader has to be elected again, like any other node.
         enable_leader_restore: Some(false),
-        // The join protocol decides when a node that lost its log may follow again. Allowing one reversion per grant is
+        // The join protocol decides when a node that lost its log may follow again. Allowing one reversion per permit is
         // not enough, because a late reply to a heartbeat can report the same loss a second time.
         allow_log_reversion: Some(true),
         broadcast_submitted_on_append: Some(true),

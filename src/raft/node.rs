@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use tallykeep_api_types::Disk;
-use tallykeep_machine::{Event, GroupOutcome, LowDisk, View};
+use tallykeep_machine::{Event, GroupOutcome, LowDisk, SteadyMs, View};
 use tallykeep_peer::{Call, CallError, Dial, Identity, Message};
 use tallykeep_primitives::codec::Record;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -375,7 +375,7 @@ impl Node {
 
     /// Registers a callback that receives the steady time, in ms, and the events of each batch that this node applies
     /// from now on. Only the first registration has an effect.
-    pub fn on_events(&self, on_events: impl Fn(u64, &[Event]) + Send + Sync + 'static) {
+    pub fn on_events(&self, on_events: impl Fn(SteadyMs, &[Event]) + Send + Sync + 'static) {
         self.inner.listener.set(on_events);
     }
 
@@ -491,8 +491,8 @@ impl Node {
     }
 
     /// Returns the cluster's status report for operators.
-    pub async fn cluster_report(&self) -> tallykeep_api_types::View {
-        self.inner.report().await
+    pub async fn cluster_status(&self) -> tallykeep_api_types::ClusterStatus {
+        self.inner.cluster_status().await
     }
 
     /// Returns the index of the last applied entry, and the hex-encoded SHA-256 of all rows of the state. All nodes

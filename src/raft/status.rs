@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use tallykeep_api_types::{Member, Role, StateHash, View};
+use tallykeep_api_types::{ClusterStatus, Member, Role, StateHash};
 
 use super::consensus::apply::Progress;
 use super::membership::join::{JoinState, PeerRecord};
@@ -72,11 +72,11 @@ impl Inner {
             if status.join.state != JoinState::Member {
                 return None;
             }
-            let now_ms = self.steady_time().ms;
+            let steady_ms = self.steady_time().ms;
             // An applied entry may not be durable, so it counts only while a new leader has no acknowledgements.
             let stored = acknowledged.or(status.applied)?;
-            let lag_ms = self.history.age_of_next_batch_ms(stored, now_ms);
-            Some((id, lag_ms.unwrap_or(now_ms.saturating_sub(status.applied_ms))))
+            let lag_ms = self.history.age_of_next_batch_ms(stored, steady_ms);
+            Some((id, lag_ms.unwrap_or(steady_ms.duration_since_ms(status.applied_ms))))
         };
         self.members().standbys.into_iter().filter_map(lag_ms).collect()
     }
@@ -136,7 +136,7 @@ impl Inner {
         self.check_last_read()
     }
 
-    pub(super) async fn report(&self) -> View {
+    pub(super) async fn cluster_status(&self) -> ClusterStatus {
         let own = self.status();
         let others = self.peers.statuses().await;
         let of = |id: u64| others.iter().chain([&own]).find(|status| status.id == id).cloned();
@@ -170,7 +170,7 @@ impl Inner {
         });
         let progress = *self.progress.borrow();
         let applied = progress.applied.unwrap_or(0);
-        View {
+        ClusterStatus {
             id: own.id,
             leader: own.leader,
             term: own.term,

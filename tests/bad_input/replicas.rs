@@ -19,7 +19,7 @@ use tallykeep_machine::{
     FileSettings, GatewayChecks, GatewayMode, GrantAction, Group, GroupOutcome, IdempotencyKey,
     Import, ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewGrant, NewToken,
     ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope, Reserve,
-    Reset, Seed, SetPlan, SetPolicy, SetTerms, Settings, ShardRef, Table, Token, TokenId,
+    Reset, Seed, SetPlan, SetPolicy, SetTerms, Settings, ShardRef, SteadyMs, Table, Token, TokenId,
     TokenPurpose, View,
 };
 use tallykeep_primitives::bounded::TimeMs;
@@ -143,17 +143,17 @@ fn frequent_operation() -> BoxedStrategy<Operation> {
             amount: Cost::new(amount),
         })
     });
-    let term = || prop::option::of(prop::sample::select(vec!["", "a", "é"]).prop_map(Box::from));
-    let terms = [term(), term(), term(), term(), term(), term()];
+    let value = || prop::option::of(prop::sample::select(vec!["", "a", "é"]).prop_map(Box::from));
+    let indexed = [value(), value(), value(), value(), value(), value()];
     let members = prop::collection::vec(any::<u8>(), 0..20);
-    let log = (object(), any::<bool>(), 0..2u8, terms, members).prop_map(
-        |(object, by_day, key, terms, members)| {
+    let log = (object(), any::<bool>(), 0..2u8, indexed, members).prop_map(
+        |(object, by_day, key, indexed, members)| {
             let key = [key; 32];
             let shard = match by_day {
                 true => ShardRef::Day { key },
                 false => ShardRef::Object { object, key },
             };
-            Operation::Log(NewEntry { shard, terms, fields: Bytes::from(members) })
+            Operation::Log(NewEntry { shard, indexed, fields: Bytes::from(members) })
         },
     );
     prop_oneof![
@@ -323,12 +323,11 @@ fn import() -> BoxedStrategy<Operation> {
         1 => prop::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from),
     ];
     let at_ms = prop_oneof![8 => 0..20u64, 2 => number()];
-    let terms = prop::option::of(Just(Box::from("a")))
-        .prop_map(|term| [term.clone(), None, None, term, None, None]);
-    let entry =
-        (object(), 0..3u32, at_ms, terms, body).prop_map(|(object, day, at_ms, terms, body)| {
-            ImportedEntry { object, day, at_ms, terms, body }
-        });
+    let indexed = prop::option::of(Just(Box::from("a")))
+        .prop_map(|value| [value.clone(), None, None, value, None, None]);
+    let entry = (object(), 0..3u32, at_ms, indexed, body).prop_map(
+        |(object, day, at_ms, indexed, body)| ImportedEntry { object, day, at_ms, indexed, body },
+    );
     (any::<bool>(), prop::collection::vec(entry, 0..5))
         .prop_map(|(keep_expired, entries)| Operation::Import(Import { keep_expired, entries }))
         .boxed()
@@ -452,12 +451,16 @@ fn batches() -> impl Strategy<Value = Vec<Batch>> {
             .map(|(step, groups)| {
                 at_ms = (at_ms + step).max(0);
                 let at_ms = u64::try_from(at_ms).expect("not below zero");
-                Batch { at_ms, random: [1; RANDOM_BYTES], groups }
+                Batch { at_ms: SteadyMs::new(at_ms), random: [1; RANDOM_BYTES], groups }
             })
             .collect();
         // Batches with the maximum timestamp come last, because time cannot advance after them.
         for group in end.into_iter().flatten() {
-            batches.push(Batch { at_ms: u64::MAX, random: [2; RANDOM_BYTES], groups: vec![group] });
+            batches.push(Batch {
+                at_ms: SteadyMs::new(u64::MAX),
+                random: [2; RANDOM_BYTES],
+                groups: vec![group],
+            });
         }
         batches
     })

@@ -27,8 +27,8 @@ use tallykeep_machine::{
     IdempotencyKey, Import, ImportStatus, ImportedEntry, KeySettings, LimitDecision, LimiterSize,
     Machine, Namespace, NamespaceSize, NewEntry, NewGrant, ObjectRecord, ObjectState, Operation,
     OperationResult, Outcome, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope, Rejection, Reset,
-    SetPlan, SetPolicy, SetTerms, Settings, SettingsRecord, Shard, ShardRef, Table, TickStats,
-    View, keys,
+    SetPlan, SetPolicy, SetTerms, Settings, SettingsRecord, Shard, ShardRef, SteadyMs, Table,
+    TickStats, View, keys,
 };
 use tallykeep_memory::Memory;
 use tallykeep_peer::{Identity, Start};
@@ -321,7 +321,7 @@ fn messages() -> Vec<Seed> {
     let status = Status {
         standbys: [3].into(),
         standby_lags_ms: [(3, 80)].into(),
-        applied_ms: 1,
+        applied_ms: SteadyMs::new(1),
         id: 2,
         role: Role::Follower,
         leader: Some(1),
@@ -536,7 +536,7 @@ fn values() -> Vec<Seed> {
         counter,
     });
     let counters = Counters(counters.into());
-    add("cell", 0, encoded(&Cell { alarm_ms: 61_000, offset_ms: 0, counters }));
+    add("cell", 0, encoded(&Cell { alarm_ms: SteadyMs::new(61_000), offset_ms: 0, counters }));
     let record = |state| ObjectRecord { name: Some("wix:1".into()), created_ms: 1_000, state };
     let limiter = LimiterSize { cells: 2, bytes: 150 };
     add("limiter", 1, encoded(&record(ObjectState::Limiter(limiter))));
@@ -558,10 +558,14 @@ fn values() -> Vec<Seed> {
         tree: Frontier::default(),
     };
     add("shard", 1, encoded(&record(ObjectState::Shard(shard))));
-    add("session", 2, encoded(&SessionRecord { node: 1, used_ms: 1_000, acked_below: 7 }));
+    add(
+        "session",
+        2,
+        encoded(&SessionRecord { node: 1, used_ms: SteadyMs::new(1_000), acked_below: 7 }),
+    );
     add("answer", 3, encoded(&outcomes()));
-    let terms = [Some("t"), None, Some("é"), None, None, None];
-    add("entry", 4, EntryRecord::new(258, terms, [5; 16], br#"{"id":"a"}"#).encode());
+    let indexed = [Some("t"), None, Some("é"), None, None, None];
+    add("entry", 4, EntryRecord::new(258, indexed, [5; 16], br#"{"id":"a"}"#).encode());
     add("short-entry", 4, vec![0; 10]);
     let store = store_with_session();
     let registers = store.get(Table::Register, keys::MACHINE).unwrap().expect("registers");
@@ -592,8 +596,8 @@ fn values() -> Vec<Seed> {
     let stored = KeyRecord {
         fingerprint: [2; 16],
         client: [3; 16],
-        expires_ms: 61_000,
-        removed_ms: 61_440,
+        expires_ms: SteadyMs::new(61_000),
+        removed_ms: SteadyMs::new(61_440),
         operations: 3,
         outcomes: BTreeMap::from([
             (0, Outcome::Logged { id: [7; 16] }),
@@ -711,7 +715,7 @@ fn entry(shard: ShardRef) -> Operation {
     let members = Bytes::from_static(br#""type":"t","action":"a","details":{}"#);
     Operation::Log(NewEntry {
         shard,
-        terms: [Some("t".into()), Some("a".into()), None, None, None, None],
+        indexed: [Some("t".into()), Some("a".into()), None, None, None, None],
         fields: members,
     })
 }
@@ -721,7 +725,7 @@ fn import(keep_expired: bool, entries: &[(u64, &str)]) -> Operation {
         object: Namespace::new("script-AuditLogger").object("1970-01-01"),
         day: 0,
         at_ms: *at_ms,
-        terms: [Some("t".into()), Some("a".into()), None, None, None, None],
+        indexed: [Some("t".into()), Some("a".into()), None, None, None, None],
         body: format!(r#"{{"id":"{id}","timestamp":{at_ms},"type":"t","action":"a"}}"#).into(),
     });
     Operation::Import(Import { keep_expired, entries: entries.collect() })
@@ -733,7 +737,7 @@ fn group(sequence: u64, operations: Vec<Operation>) -> Group {
 }
 
 fn batch(at_ms: u64, groups: Vec<Group>) -> Batch {
-    Batch { at_ms, random: [7; RANDOM_BYTES], groups }
+    Batch { at_ms: SteadyMs::new(at_ms), random: [7; RANDOM_BYTES], groups }
 }
 
 fn plain_batch() -> Batch {

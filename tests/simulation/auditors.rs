@@ -24,8 +24,8 @@ use tallykeep_machine::audit::archive::ArchiveRecord;
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::format::BLOCK_ENTRIES;
 use tallykeep_machine::{
-    Field, IdempotencyKey, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact,
-    RedactStatus, Shard, ShardRef, Terms,
+    Field, IdempotencyKey, IndexedFields, Namespace, NewEntry, ObjectRef, Operation, Outcome,
+    Redact, RedactStatus, Shard, ShardRef,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::Scope;
@@ -294,12 +294,12 @@ impl Auditor<'_> {
     async fn log(&self, number: u64, is_named: bool) -> Result<Secret> {
         let (object, key) = (named_log(), *namespace().key());
         let shard = if is_named { ShardRef::Object { object, key } } else { ShardRef::Day { key } };
-        let mut terms = Terms::default();
-        terms[Field::Type as usize] = Some("secret".into());
-        terms[Field::Action as usize] = Some("sent".into());
+        let mut indexed = IndexedFields::default();
+        indexed[Field::Type as usize] = Some("secret".into());
+        indexed[Field::Action as usize] = Some("sent".into());
         let fields =
             format!(r#""type":"secret","action":"sent","details":{{"text":"{}"}}"#, text(number));
-        let entry = NewEntry { shard, terms, fields: Bytes::from(fields) };
+        let entry = NewEntry { shard, indexed, fields: Bytes::from(fields) };
         // Occasionally add enough filler entries to fill a storage block, to test erasing an entry from a block.
         let filler =
             NewEntry { fields: r#""type":"secret","action":"sent""#.into(), ..entry.clone() };

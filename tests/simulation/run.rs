@@ -252,8 +252,8 @@ fn check_history(world: &World, end: &liveness::FinalState) -> Result<u64, (&'st
     clocks::check_order(&history).map_err(violates("the clock never goes back"))?;
     limits::check(&history).map_err(violates("no limit is exceeded"))?;
     once::check_counts(&history, &end.counts).map_err(violates("exactly once"))?;
-    for (stored, now_ms) in &end.reserved {
-        reserved::check(&history, stored, *now_ms).map_err(violates("settled exactly once"))?;
+    for (stored, steady_ms) in &end.reserved {
+        reserved::check(&history, stored, *steady_ms).map_err(violates("settled exactly once"))?;
     }
     // In a run with an archive, the nodes delete old audit entries, so their final state is incomplete. Check the
     // simulation's record of all written entries instead. `invariants/archived.rs` checks the archive itself.

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use tallykeep_machine::limits::reservation::ReservationRecord;
 use tallykeep_machine::{
-    Check, CheckAll, CheckLimits, Field, Namespace, NewEntry, ObjectRef, Operation, Refund,
-    RefundScope, Reserve, Reset, Settle, Settlement, ShardRef, Terms,
+    Check, CheckAll, CheckLimits, Field, IndexedFields, Namespace, NewEntry, ObjectRef, Operation,
+    Refund, RefundScope, Reserve, Reset, Settle, Settlement, ShardRef,
 };
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, OnExpiry};
@@ -133,9 +133,9 @@ pub fn entry_number(body: &[u8]) -> Option<u64> {
 
 pub fn log(number: u64) -> Operation {
     let namespace = audit_namespace();
-    let mut terms = Terms::default();
-    terms[Field::Type as usize] = Some("simulated".into());
-    terms[Field::Action as usize] = Some(action(number).into());
+    let mut indexed = IndexedFields::default();
+    indexed[Field::Type as usize] = Some("simulated".into());
+    indexed[Field::Action as usize] = Some(action(number).into());
     // Make every eighth entry larger than a packet, so that MTU faults affect it.
     let text = "x".repeat(if number.is_multiple_of(8) { 2_000 } else { 0 });
     let fields = format!(
@@ -143,7 +143,7 @@ pub fn log(number: u64) -> Operation {
         action(number)
     );
     let shard = ShardRef::Day { key: *namespace.key() };
-    Operation::Log(NewEntry { shard, terms, fields: Bytes::from(fields) })
+    Operation::Log(NewEntry { shard, indexed, fields: Bytes::from(fields) })
 }
 
 /// Returns the query scope that covers all of the clients' entries.

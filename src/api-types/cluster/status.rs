@@ -18,7 +18,7 @@ use crate::Finding;
 pub struct Cluster {
     /// The cluster's Raft status: leader, term and members.
     #[serde(flatten)]
-    pub view: View,
+    pub status: ClusterStatus,
     /// The version of tallykeep that the responding node runs.
     pub release: String,
     /// The responding node's own certificates; empty without TLS.
@@ -59,7 +59,7 @@ pub struct Backups {
 /// The Raft state of the cluster, as seen by the responding node.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct View {
+pub struct ClusterStatus {
     /// The id of the responding node.
     pub id: u64,
     /// The leader's id; null if the node knows no leader.

@@ -12,7 +12,9 @@ use futures_util::stream::FuturesUnordered;
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
 
-use tallykeep_api_types::{Change, JoinTtlMs, Member, MembersResponse, NewJoinToken, View};
+use tallykeep_api_types::{
+    Change, ClusterStatus, JoinTtlMs, Member, MembersResponse, NewJoinToken,
+};
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::error::Code;
 
@@ -192,10 +194,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 
 /// Warns if node `id` has taken over. If no node responds, the removal itself reports that.
 async fn warn_if_successor(client: &Client, id: u64) {
-    let Ok(Ok(views)) = timeout(TAKEOVER_QUERY_TIMEOUT, fetch_cluster_views(client)).await else {
+    let Ok(Ok(statuses)) = timeout(TAKEOVER_QUERY_TIMEOUT, fetch_cluster_statuses(client)).await
+    else {
         return;
     };
-    let mut nodes = views.iter().flat_map(|view| &view.nodes);
+    let mut nodes = statuses.iter().flat_map(|status| &status.nodes);
     if nodes.any(|node| node.member.id == id && node.took_over == Some(true)) {
         errln!(
             "Warning: node {id} took over with `recover`, and it alone can stop the old site. Even after its removal, \
@@ -265,39 +268,40 @@ fn to_command_error(error: tallykeep_client::Error) -> Error {
 /// Returns the nodes in the newest committed member list. Lists from removed nodes are ignored, because they
 /// may be stale.
 async fn fetch_members(client: &Client) -> Result<Vec<tallykeep_api_types::Node>, Error> {
-    let views = fetch_cluster_views(client).await?;
-    let members = views.iter().filter(|view| !view.removed);
+    let statuses = fetch_cluster_statuses(client).await?;
+    let members = statuses.iter().filter(|status| !status.removed);
     // A newer list has a greater value.
-    let age = |view: &View| (view.membership.term, view.membership.index);
-    let best = members.clone().max_by_key(|view| (view.membership.committed, age(view)));
+    let age = |status: &ClusterStatus| (status.membership.term, status.membership.index);
+    let best = members.clone().max_by_key(|status| (status.membership.committed, age(status)));
     let Some(best) = best else {
-        let message = format!("node {} was removed from its cluster: ask another one", views[0].id);
+        let message =
+            format!("node {} was removed from its cluster: ask another one", statuses[0].id);
         return Err(Error::Cluster(message));
     };
     // A list that is newer than the best one is not committed. Otherwise it would be the best one.
-    if !best.membership.committed || members.clone().any(|view| age(view) > age(best)) {
+    if !best.membership.committed || members.clone().any(|status| age(status) > age(best)) {
         errln!("a change is not confirmed yet by a majority of the nodes: it may still be undone");
     }
     Ok(best.nodes.clone())
 }
 
 /// Fetches the cluster status from every node that responds promptly, and waits for at least one node.
-async fn fetch_cluster_views(client: &Client) -> Result<Vec<View>, Error> {
+async fn fetch_cluster_statuses(client: &Client) -> Result<Vec<ClusterStatus>, Error> {
     let request = Request::get(["admin", "cluster"]);
     loop {
-        let ask = async |node: Client| node.call(&request).await?.json::<View>();
+        let ask = async |node: Client| node.call(&request).await?.json::<ClusterStatus>();
         let mut asked: FuturesUnordered<_> = client.nodes().map(|(_, node)| ask(node)).collect();
-        let mut views = Vec::new();
+        let mut statuses = Vec::new();
         loop {
-            let next = match views.is_empty() {
+            let next = match statuses.is_empty() {
                 true => asked.next().await,
                 false => timeout(STRAGGLER_TIMEOUT, asked.next()).await.unwrap_or(None),
             };
-            let Some(view) = next else { break };
-            views.extend(view.ok());
+            let Some(status) = next else { break };
+            statuses.extend(status.ok());
         }
-        if !views.is_empty() {
-            return Ok(views);
+        if !statuses.is_empty() {
+            return Ok(statuses);
         }
         // Wait until any node responds.
         let response =

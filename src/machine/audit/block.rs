@@ -13,8 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tallykeep_primitives::codec::{self, Format};
 use tallykeep_tlog::SALT_BYTES;
 
+use super::fields::Field;
 use super::record::{EntryRecord, append_checksum, strip_checksum};
-use super::terms::Field;
 use super::value_filter;
 use crate::format::BLOCK_ENTRIES;
 use crate::table::corrupt;
@@ -96,7 +96,7 @@ impl Summary {
         Some(EntryRecord {
             at_ms: *self.times_ms.0.get(position)?,
             imported_ms: *self.imported_ms.get(position)?,
-            terms: self.columns.each_ref().map(|column| column.term(position)),
+            indexed: self.columns.each_ref().map(|column| column.value(position)),
             salt: *salts.as_chunks::<SALT_BYTES>().0.get(position)?,
             body: self.body(bodies, position)?,
         })
@@ -106,8 +106,9 @@ impl Summary {
 impl Column {
     fn build(entries: &[EntryRecord<'_>], field: Field) -> Self {
         let mut values = IndexSet::<&str, RandomState>::default();
-        let terms = entries.iter().map(|entry| entry.terms[field as usize]);
-        let codes = terms.map(|term| term.map_or(u8::MAX, |term| values.insert_full(term).0 as u8));
+        let indexed = entries.iter().map(|entry| entry.indexed[field as usize]);
+        let codes =
+            indexed.map(|value| value.map_or(u8::MAX, |value| values.insert_full(value).0 as u8));
         Self {
             codes: codes.collect(),
             value_ends: Deltas::accumulate(values.iter().map(|value| value.len() as u64)),
@@ -116,7 +117,7 @@ impl Column {
     }
 
     /// Returns the value of the entry at `position`, if it has one.
-    pub fn term(&self, position: usize) -> Option<&str> {
+    pub fn value(&self, position: usize) -> Option<&str> {
         self.lookup(usize::from(*self.codes.get(position)?))
     }
 

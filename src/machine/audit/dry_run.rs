@@ -9,7 +9,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{daily_shard, entry_id};
-use super::terms::Terms;
+use super::fields::IndexedFields;
 use crate::audit::{self, import};
 use crate::command::{Import, ImportedEntry, RANDOM_BYTES};
 use crate::object::{Namespace, ObjectState};
@@ -82,7 +82,13 @@ fn restore_from_cursor(
     let again = next.entries.iter().find(|entry| blake3::hash(&entry.body) == digest);
     let body = again.map_or_else(|| format!(r#"{{"id":"{id}"}}"#).into(), |it| it.body.clone());
     let (object, day) = daily_shard(namespace, at_ms);
-    let last = ImportedEntry { object: object.clone(), day, at_ms, terms: Terms::default(), body };
+    let last = ImportedEntry {
+        object: object.clone(),
+        day,
+        at_ms,
+        indexed: IndexedFields::default(),
+        body,
+    };
     let objects = tx.usage.object_count(namespace.id());
     import::import(tx, &Import { keep_expired: true, entries: vec![last] })?;
     let others = opened.saturating_sub(tx.usage.object_count(namespace.id()) - objects);
@@ -106,6 +112,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::SteadyMs;
     use crate::tests::memory::Memory;
     use crate::{Batch, Command, Group, GroupOutcome, Operation, Outcome, Quota, Settings};
 
@@ -113,7 +120,8 @@ mod tests {
     const NOW_MS: u64 = 5 * DAY_MS;
 
     fn apply(rows: &mut Memory, group: Group) -> Vec<Outcome> {
-        let batch = Batch { at_ms: NOW_MS, random: [0; RANDOM_BYTES], groups: vec![group] };
+        let batch =
+            Batch { at_ms: SteadyMs::new(NOW_MS), random: [0; RANDOM_BYTES], groups: vec![group] };
         let (mut outcomes, effects) = Machine::load(rows).unwrap().apply(rows, &batch).unwrap();
         rows.apply(&effects);
         let GroupOutcome::Done(outcomes) = outcomes.remove(0) else { panic!("not applied") };
@@ -129,7 +137,7 @@ mod tests {
                 let text = "x".repeat(40 * length);
                 let body = format!(r#"{{"id":"{id}","type":"{text}"}}"#).into();
                 let (object, day) = daily_shard(&namespace, at_ms);
-                ImportedEntry { object, day, at_ms, terms: Terms::default(), body }
+                ImportedEntry { object, day, at_ms, indexed: IndexedFields::default(), body }
             };
             entries.into_iter().map(entry).collect()
         })

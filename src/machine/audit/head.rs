@@ -15,20 +15,20 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::codec;
 use tallykeep_tlog::{Event, Head};
 
-use crate::Transaction;
 use crate::audit::ledger;
 use crate::error::ApplyResult;
 use crate::format::HEADS_MAX;
-use crate::keys::{self, Alarm};
+use crate::keys::{self, SteadyAlarm};
 use crate::object::{ObjectRecord, ObjectRef, ObjectState, Shard};
 use crate::outcome::{Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
+use crate::{SteadyMs, Transaction};
 
 /// A shard's changes since its last head was recorded in the ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingHead {
     /// The steady time of the first change, in ms.
-    pub since_ms: u64,
+    pub since_ms: SteadyMs,
     /// The earliest time of the new entries, in ms since the Unix epoch; `None` if entries have only expired.
     pub first_ms: Option<u64>,
 }
@@ -62,8 +62,8 @@ pub fn find_covering_head(
 ///
 /// # Errors
 /// If the view cannot be read.
-pub fn has_due_heads(view: &dyn View, until_ms: u64) -> io::Result<bool> {
-    let (from, to) = keys::alarm_range(Alarm::Head, 0, until_ms);
+pub fn has_due_heads(view: &dyn View, until_ms: SteadyMs) -> io::Result<bool> {
+    let (from, to) = keys::steady_alarm_range(SteadyAlarm::Head, SteadyMs::ZERO, until_ms);
     Ok(!view.scan(Table::Alarm, &from, &to, 1)?.is_empty())
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn mark_changed(
     }
     let since_ms = tx.steady_ms();
     let unrecorded = shard.unrecorded.get_or_insert_with(|| {
-        tx.rows.put(Table::Alarm, keys::alarm(Alarm::Head, since_ms, key), Vec::new());
+        tx.rows.put(Table::Alarm, keys::steady_alarm(SteadyAlarm::Head, since_ms, key), Vec::new());
         PendingHead { since_ms, first_ms: None }
     });
     unrecorded.first_ms = unrecorded.first_ms.into_iter().chain(entry_ms).min();
@@ -96,7 +96,7 @@ pub(crate) fn record_head(
 ) -> io::Result<RecordedHead> {
     let unrecorded = shard.unrecorded.take();
     if let Some(PendingHead { since_ms, .. }) = unrecorded {
-        tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Head, since_ms, key));
+        tx.rows.delete(Table::Alarm, keys::steady_alarm(SteadyAlarm::Head, since_ms, key));
     }
     let head = Head {
         shard: shard.number,
@@ -141,7 +141,7 @@ pub(crate) fn record_log_head(tx: &mut Transaction, object: &ObjectRef) -> Apply
 }
 
 /// Records the heads of up to [`HEADS_MAX`] logs that changed at or before the steady time `until_ms`.
-pub(crate) fn record_due_heads(tx: &mut Transaction, until_ms: u64) -> ApplyResult<Outcome> {
+pub(crate) fn record_due_heads(tx: &mut Transaction, until_ms: SteadyMs) -> ApplyResult<Outcome> {
     record_heads_until(tx, until_ms, HEADS_MAX)?;
     Ok(Outcome::Done)
 }
@@ -151,8 +151,8 @@ pub(crate) fn record_all_heads(tx: &mut Transaction) -> io::Result<()> {
     record_heads_until(tx, tx.steady_ms(), usize::MAX)
 }
 
-fn record_heads_until(tx: &mut Transaction, until_ms: u64, limit: usize) -> io::Result<()> {
-    let (from, to) = keys::alarm_range(Alarm::Head, 0, until_ms);
+fn record_heads_until(tx: &mut Transaction, until_ms: SteadyMs, limit: usize) -> io::Result<()> {
+    let (from, to) = keys::steady_alarm_range(SteadyAlarm::Head, SteadyMs::ZERO, until_ms);
     for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, limit)? {
         let (_, key) = keys::split_alarm(&alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
         record_head_if_changed(tx, key, Event::Head)?

@@ -88,9 +88,9 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
             // The expired entries are due one retention from now.
             audit::move_expiry_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
         }
-        let ImportedEntry { object, day, at_ms, terms, body } = entry;
-        let terms = terms.each_ref().map(Option::as_deref);
-        let entry = EntryRecord::new(*at_ms, terms, tx.entry_salt(body), body);
+        let ImportedEntry { object, day, at_ms, indexed, body } = entry;
+        let indexed = indexed.each_ref().map(Option::as_deref);
+        let entry = EntryRecord::new(*at_ms, indexed, tx.entry_salt(body), body);
         let entry = EntryRecord { imported_ms: Some(now_ms), ..entry };
         let is_shard = audit::append(tx, &mut record, object, Some(*day), entry)?;
         assert!(is_shard, "the object must be a shard");

@@ -9,8 +9,8 @@
 use std::io;
 use std::ops::Range;
 
+use super::fields::{Field, IndexedFields};
 use super::store::{EntryReader, block_range};
-use super::terms::{Field, Terms};
 use crate::format::{BLOCK_ENTRIES, SEGMENT_ENTRIES};
 use crate::keys;
 use crate::object::Shard;
@@ -45,7 +45,7 @@ pub(super) fn write_if_full(rows: &mut Overlay, shard: &Shard, segment: u64) -> 
     while sequence / SEGMENT_ENTRIES == segment {
         entries.load(rows, sequence..shard.next_sequence)?;
         for field in Field::ALL {
-            for value in entries.distinct_terms(field) {
+            for value in entries.distinct_values(field) {
                 let (bucket, [high, low]) = hash(field, value);
                 buckets[usize::from(bucket)].push([high, low, block_number(sequence)]);
             }
@@ -88,17 +88,22 @@ pub fn find_blocks(
     Ok(rows.iter().map(|(_, row)| to_bitmap(row, fingerprint)).collect())
 }
 
-/// Verifies that the index lists an entry's block under each of its terms, if its segment is indexed.
+/// Verifies that the index lists an entry's block under each of its indexed fields, if its segment is indexed.
 ///
 /// # Errors
 /// If the state cannot be read; `Corruption` if a posting is missing.
-pub fn verify(view: &dyn View, shard: &Shard, sequence: u64, terms: Terms<&str>) -> io::Result<()> {
+pub fn verify(
+    view: &dyn View,
+    shard: &Shard,
+    sequence: u64,
+    indexed: IndexedFields<&str>,
+) -> io::Result<()> {
     let segment = sequence / SEGMENT_ENTRIES;
     if segment >= segment_count(shard) {
         return Ok(());
     }
-    for (field, term) in Field::ALL.into_iter().zip(terms) {
-        let Some(value) = term else { continue };
+    for (field, value) in Field::ALL.into_iter().zip(indexed) {
+        let Some(value) = value else { continue };
         let (bucket, fingerprint) = hash(field, value);
         let row = view.get(Table::Index, &keys::index_key(shard.number, bucket, segment))?;
         if to_bitmap(&row.unwrap_or_default(), fingerprint) >> block_number(sequence) & 1 == 0 {

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use super::terms::Field;
+use super::fields::Field;
 
 /// Splits compact JSON into brackets, names and scalars, and omits commas and colons. Contains the unread text.
 #[derive(Clone)]

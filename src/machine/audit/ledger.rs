@@ -9,7 +9,7 @@ use std::io;
 use tallykeep_tlog::{Event, LEDGER};
 
 use super::EntryRecord;
-use super::terms::system_terms;
+use super::fields::system_fields;
 use crate::audit::{self, entry};
 use crate::object::{NamespaceId, ObjectId, ObjectRef, ObjectState};
 use crate::{Transaction, keys};
@@ -39,7 +39,8 @@ pub(crate) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
     let action = members.split('"').nth(7).expect("an event has an action");
     // The low bits of the sequence number that fit into an id are enough to order the entries of one millisecond.
     let body = entry::build_body(tx.build_id(now_ms, sequence as u32), now_ms, members.as_bytes());
-    let entry = EntryRecord::new(now_ms, system_terms(LEDGER, action), tx.entry_salt(&body), &body);
+    let entry =
+        EntryRecord::new(now_ms, system_fields(LEDGER, action), tx.entry_salt(&body), &body);
     // The object is always a shard: no name hashes to this id, so no client can create a limiter there.
     audit::append(tx, &mut record, &object, None, entry)?;
     Ok(sequence)

@@ -18,6 +18,7 @@ mod block;
 pub mod dry_run;
 pub(crate) mod entry;
 pub mod feed;
+pub(crate) mod fields;
 pub mod head;
 pub(crate) mod import;
 pub mod index;
@@ -28,7 +29,6 @@ mod record;
 pub mod redaction;
 pub mod signers;
 pub mod store;
-pub(crate) mod terms;
 pub mod value_filter;
 pub mod witnesses;
 
@@ -64,8 +64,8 @@ pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> ApplyResult<Outcome> 
         Some(record) => record,
         None => create_shard(tx, now_ms, &object)?,
     };
-    let terms = new.terms.each_ref().map(Option::as_deref);
-    let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
+    let indexed = new.indexed.each_ref().map(Option::as_deref);
+    let entry = EntryRecord::new(now_ms, indexed, tx.entry_salt(&body), &body);
     if !append(tx, &mut record, &object, day, entry)? {
         return Err(Rejection::OtherClass.into());
     }

@@ -8,7 +8,7 @@ use tallykeep_primitives::codec;
 use tallykeep_tlog::Salt;
 
 use super::entry::entry_id;
-use super::terms::Terms;
+use super::fields::IndexedFields;
 use crate::table::corrupt;
 
 /// An audit entry and its metadata.
@@ -20,7 +20,7 @@ pub struct EntryRecord<'a> {
     pub imported_ms: Option<u64>,
     /// The values of the entry's indexed fields.
     #[serde(borrow)]
-    pub terms: Terms<&'a str>,
+    pub indexed: IndexedFields<&'a str>,
     /// The salt that is hashed with the body, see [`tallykeep_tlog::payload_hash`].
     #[serde(with = "serde_bytes")]
     pub salt: Salt,
@@ -31,8 +31,8 @@ pub struct EntryRecord<'a> {
 
 impl<'a> EntryRecord<'a> {
     /// Creates the record of an entry that is logged live.
-    pub fn new(at_ms: u64, terms: Terms<&'a str>, salt: Salt, body: &'a [u8]) -> Self {
-        Self { at_ms, imported_ms: None, terms, salt, body }
+    pub fn new(at_ms: u64, indexed: IndexedFields<&'a str>, salt: Salt, body: &'a [u8]) -> Self {
+        Self { at_ms, imported_ms: None, indexed, salt, body }
     }
 
     /// Returns the entry's leaf in the shard's Merkle tree.

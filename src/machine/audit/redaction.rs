@@ -16,7 +16,7 @@ use uuid::Uuid;
 use tallykeep_tlog::{Event, NO_SALT, REDACTED, RedactedEntry, parse_redacted};
 
 use super::entry::{daily_shard, entry_id};
-use super::terms::system_terms;
+use super::fields::system_fields;
 use super::{EntryReader, EntryRecord, store};
 use crate::audit::{self, ledger, legal_hold};
 use crate::command::{Command, NewEntry, Operation, Redact, ShardRef};
@@ -148,10 +148,10 @@ fn write_placeholders(
         let payload = tallykeep_tlog::payload_hash(&entry.salt, entry.body);
         tallykeep_tlog::redacted_text(&id, entry.at_ms, event_sequence, &payload).into_bytes()
     }));
-    let terms = system_terms(REDACTED, REDACTED);
+    let indexed = system_fields(REDACTED, REDACTED);
     let mut placeholders = BTreeMap::new();
     for (&(sequence, entry), body) in entries.iter().zip(&bodies) {
-        placeholders.insert(sequence, EntryRecord { terms, salt: NO_SALT, body, ..entry });
+        placeholders.insert(sequence, EntryRecord { indexed, salt: NO_SALT, body, ..entry });
         shard.bytes = shard.bytes - entry.body.len() as u64 + body.len() as u64;
         shard.redacted += 1;
     }

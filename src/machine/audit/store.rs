@@ -16,8 +16,8 @@ use std::ops::Range;
 
 use super::block::Summary;
 use super::entry::entry_id;
+use super::fields::Field;
 use super::record::{EntryRecord, append_checksum, strip_checksum};
-use super::terms::Field;
 use super::{index, value_filter};
 use crate::format::{BLOCK_ENTRIES, INLINE_BYTES_MAX, SEGMENT_ENTRIES};
 use crate::keys;
@@ -256,13 +256,13 @@ impl EntryReader {
     }
 
     /// Returns the value of an indexed field of a [loaded](Self::load) entry, if it has one.
-    pub fn term(&self, sequence: u64, field: Field) -> Option<&str> {
-        self.summary.columns[field as usize].term(self.position(sequence))
+    pub fn value(&self, sequence: u64, field: Field) -> Option<&str> {
+        self.summary.columns[field as usize].value(self.position(sequence))
     }
 
     /// Returns a number that two [loaded](Self::load) entries share exactly if their values of an indexed field are equal.
     #[inline]
-    pub fn term_code(&self, sequence: u64, field: Field) -> u8 {
+    pub fn value_code(&self, sequence: u64, field: Field) -> u8 {
         self.summary.columns[field as usize].codes[self.position(sequence)]
     }
 
@@ -273,7 +273,7 @@ impl EntryReader {
     }
 
     /// Returns the distinct values of an indexed field among all loaded entries.
-    pub(super) fn distinct_terms(&self, field: Field) -> impl Iterator<Item = &str> {
+    pub(super) fn distinct_values(&self, field: Field) -> impl Iterator<Item = &str> {
         self.summary.columns[field as usize].values()
     }
 
@@ -439,9 +439,9 @@ mod tests {
     }
 
     fn record(sequence: u64, (user, body): &(Option<String>, String)) -> EntryRecord<'_> {
-        let terms = [Some("t"), None, user.as_deref(), Some(""), None, None];
+        let indexed = [Some("t"), None, user.as_deref(), Some(""), None, None];
         let entry =
-            EntryRecord::new(sequence % 1000, terms, [sequence as u8 % 32; 16], body.as_bytes());
+            EntryRecord::new(sequence % 1000, indexed, [sequence as u8 % 32; 16], body.as_bytes());
         EntryRecord { imported_ms: sequence.is_multiple_of(7).then_some(sequence), ..entry }
     }
 
@@ -472,7 +472,7 @@ mod tests {
             let compare = |sequence, entry: EntryRecord<'_>| {
                 assert_eq!(entry, record(sequence, &sample(sequence)));
                 verify_filters(&rows, &shard, sequence, entry.body)?;
-                index::verify(&rows, &shard, sequence, entry.terms)
+                index::verify(&rows, &shard, sequence, entry.indexed)
             };
             EntryReader::new(1).for_each(&rows, shard.sequences(), compare).unwrap();
         }

@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds::TIME_MS_MAX;
 
-use crate::Transaction;
 use crate::audit::ledger;
 use crate::cluster::token;
 use crate::error::ApplyResult;
 use crate::format::{CLOCK_ERROR_MS_MAX, CLOCK_SET_SINCE_MS};
 use crate::outcome::{Outcome, Rejection};
+use crate::{SteadyMs, Transaction};
 
 /// The clock may skip short gaps, such as restarts, without an operator's confirmation. Their sum must not exceed the
 /// elapsed time divided by this number.
@@ -39,7 +39,7 @@ pub struct Clock {
     set_back_to_ms: u64,
     /// The steady time, in ms, until which past gaps in the clock use up the allowance for gaps that need no
     /// confirmation. See [`TOLERATED_ONE_IN`].
-    tolerated_until_ms: u64,
+    tolerated_until_ms: SteadyMs,
 }
 
 /// Shifts back stored times that ended up in the future when the clock was set back.
@@ -62,18 +62,18 @@ impl ClockCorrection {
 
 impl Clock {
     /// Converts a steady time to the time on the cluster's clock, in ms since the Unix epoch.
-    pub fn to_unix_ms(&self, steady_ms: u64) -> u64 {
-        steady_ms.saturating_add_signed(self.offset_ms)
+    pub fn to_unix_ms(&self, steady_ms: SteadyMs) -> u64 {
+        steady_ms.to_unix_ms(self.offset_ms)
     }
 
     /// Converts a time on the cluster's clock to a steady time, in ms.
-    pub fn to_steady_ms(&self, unix_ms: u64) -> u64 {
-        unix_ms.saturating_sub_signed(self.offset_ms)
+    pub fn to_steady_ms(&self, unix_ms: u64) -> SteadyMs {
+        SteadyMs::from_unix_ms(unix_ms, self.offset_ms)
     }
 
     /// Converts a steady time to the time that governs deletion, in ms since the Unix epoch: the cluster's clock, minus
     /// any skipped time that no operator has confirmed.
-    pub fn to_confirmed_ms(&self, steady_ms: u64) -> u64 {
+    pub fn to_confirmed_ms(&self, steady_ms: SteadyMs) -> u64 {
         self.to_unix_ms(steady_ms).saturating_sub(self.unconfirmed_ms)
     }
 
@@ -93,10 +93,11 @@ impl Clock {
 
     /// Returns true if the clock may skip `gap_ms` without an operator's confirmation. If so, deducts the gap from the
     /// allowance for such gaps.
-    fn try_accept_time_gap(&mut self, steady_ms: u64, gap_ms: u64) -> bool {
+    fn try_accept_time_gap(&mut self, steady_ms: SteadyMs, gap_ms: u64) -> bool {
         let cost_ms = gap_ms.saturating_mul(TOLERATED_ONE_IN);
         let until_ms = self.tolerated_until_ms.max(steady_ms).saturating_add(cost_ms);
-        let is_tolerated = until_ms - steady_ms <= CLOCK_ERROR_MS_MAX * TOLERATED_ONE_IN;
+        let is_tolerated =
+            until_ms.duration_since_ms(steady_ms) <= CLOCK_ERROR_MS_MAX * TOLERATED_ONE_IN;
         if is_tolerated {
             self.tolerated_until_ms = until_ms;
         }

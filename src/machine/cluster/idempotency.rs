@@ -24,17 +24,17 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds;
 
-use crate::Transaction;
 use crate::audit::redaction;
 use crate::command::{IdempotencyKey, Operation, Reserve};
 use crate::error::{ApplyResult, catch_rejection, into_outcome};
 use crate::format::RESERVATION_KEPT_MS;
-use crate::keys::{self, Alarm};
+use crate::keys::{self, SteadyAlarm};
 use crate::limits::gateway::GatewayMode;
 use crate::limits::limiter::Rule;
 use crate::limits::reservation;
 use crate::outcome::{OperationResult, Outcome, Rejection};
 use crate::table::{Overlay, Table, View, corrupt, read};
+use crate::{SteadyMs, Transaction};
 
 /// Maximum number of idempotency keys that one row of the alarm table schedules for removal.
 const ALARM_KEYS_MAX: usize = 64;
@@ -49,9 +49,9 @@ pub struct KeyRecord {
     #[serde(with = "serde_bytes")]
     pub client: [u8; 16],
     /// When the key expires, in ms of steady time.
-    pub expires_ms: u64,
+    pub expires_ms: SteadyMs,
     /// When the key's rows are removed and its capacity is freed: slightly after it expires, see [`KeyUsage`].
-    pub removed_ms: u64,
+    pub removed_ms: SteadyMs,
     /// The number of operations in the request.
     pub operations: u32,
     /// The outcomes of the operations that changed state, by the operation's index in the request. Never empty.
@@ -75,30 +75,30 @@ pub struct KeyTotals {
 /// Numbers of stored outcomes, by the steady time (in ms) at which their capacity is freed. Times are rounded up by at
 /// most an eighth of the remaining time, to keep the map small.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyUsage(BTreeMap<u64, u64>);
+pub struct KeyUsage(BTreeMap<SteadyMs, u64>);
 
 impl KeyUsage {
-    /// Rounds `expires_ms` up by at most an eighth of the time from `now_ms`, so that few distinct expiry times exist.
-    pub fn round_expiry(now_ms: u64, expires_ms: u64) -> u64 {
-        let kept_ms = expires_ms.saturating_sub(now_ms);
+    /// Rounds `expires_ms` up by at most an eighth of the time from `steady_ms`, so that few distinct expiry times exist.
+    pub fn round_expiry(steady_ms: SteadyMs, expires_ms: SteadyMs) -> SteadyMs {
+        let kept_ms = expires_ms.duration_since_ms(steady_ms);
         let step_ms = (kept_ms.checked_next_power_of_two().unwrap_or(1 << 63) / 16).max(1);
-        expires_ms.checked_next_multiple_of(step_ms).unwrap_or(expires_ms)
+        expires_ms.round_up(step_ms)
     }
 
-    /// Returns the number of outcomes that use capacity at `now_ms`.
-    pub fn count_at(&self, now_ms: u64) -> u64 {
-        let kept = self.0.iter().filter(|(until_ms, _)| **until_ms > now_ms);
+    /// Returns the number of outcomes that use capacity at `steady_ms`.
+    pub fn count_at(&self, steady_ms: SteadyMs) -> u64 {
+        let kept = self.0.iter().filter(|(until_ms, _)| **until_ms > steady_ms);
         kept.fold(0, |taken, (_, outcomes)| taken.saturating_add(*outcomes))
     }
 
-    fn add(&mut self, now_ms: u64, until_ms: u64, outcomes: u64) {
-        self.remove_expired(now_ms);
+    fn add(&mut self, steady_ms: SteadyMs, until_ms: SteadyMs, outcomes: u64) {
+        self.remove_expired(steady_ms);
         let taken = self.0.entry(until_ms).or_default();
         *taken = taken.saturating_add(outcomes);
     }
 
-    fn remove_expired(&mut self, now_ms: u64) {
-        self.0.retain(|until_ms, _| *until_ms > now_ms);
+    fn remove_expired(&mut self, steady_ms: SteadyMs) {
+        self.0.retain(|until_ms, _| *until_ms > steady_ms);
     }
 
     /// Reads the number of outcomes stored for one client's idempotency keys.
@@ -122,7 +122,7 @@ impl KeyTotals {
 
 /// The in-memory state of idempotency keys: their totals, and the keys that the current group has added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct KeyStore {
+pub(crate) struct IdempotencyStore {
     pub(crate) totals: KeyTotals,
     /// The keys that the current group has added, by client. Empty between groups.
     added: BTreeMap<[u8; 16], PendingKeys>,
@@ -134,7 +134,7 @@ struct PendingKeys {
     used: KeyUsage,
     /// The ids of the new keys, by [`KeyRecord::removed_ms`]. Whenever `used` has changed, the map has at least one
     /// entry, whose list may be empty.
-    ids: BTreeMap<u64, Vec<[u8; 16]>>,
+    ids: BTreeMap<SteadyMs, Vec<[u8; 16]>>,
 }
 
 /// Returns the parameters of the reservation that `operation` requests, if any.
@@ -169,7 +169,7 @@ fn is_final_denial(
     Ok(matches!(operation, Operation::Hit(hits) if hits.mode != GatewayMode::Check))
 }
 
-impl KeyStore {
+impl IdempotencyStore {
     pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
         Ok(Self { totals: KeyTotals::load(view)?, added: BTreeMap::new() })
     }
@@ -182,22 +182,22 @@ impl KeyStore {
         operations: &[Operation],
     ) -> ApplyResult<Outcome> {
         let IdempotencyKey { id, client, fingerprint, ttl_ms } = key;
-        let now_ms = tx.steady_ms();
+        let steady_ms = tx.steady_ms();
         let settings = tx.settings.idempotency;
         let stored: Option<KeyRecord> = read(&tx.rows, Table::Key, id)?;
-        let known = stored.filter(|record| now_ms < record.expires_ms);
+        let known = stored.filter(|record| steady_ms < record.expires_ms);
         let count = u32::try_from(operations.len()).unwrap_or(u32::MAX);
         let mut record = known.unwrap_or_else(|| {
             // A key ends no later than the rows of its reservations, so that a retry never returns a removed one.
             let reserved = operations.iter().filter_map(as_reservation);
             let kept_ms = reserved.map(|it| it.ttl_ms.saturating_add(RESERVATION_KEPT_MS));
             let retention_ms = kept_ms.chain(*ttl_ms).fold(settings.retention_ms, u64::min).max(1);
-            let expires_ms = now_ms.saturating_add(retention_ms);
+            let expires_ms = steady_ms.saturating_add(retention_ms);
             KeyRecord {
                 fingerprint: *fingerprint,
                 client: *client,
                 expires_ms,
-                removed_ms: KeyUsage::round_expiry(now_ms, expires_ms),
+                removed_ms: KeyUsage::round_expiry(steady_ms, expires_ms),
                 operations: count,
                 outcomes: BTreeMap::new(),
             }
@@ -215,8 +215,8 @@ impl KeyStore {
                 slot.insert(PendingKeys { used, ids: BTreeMap::new() })
             }
         };
-        let own = used.count_at(now_ms);
-        let others = self.totals.used.count_at(now_ms).saturating_sub(own);
+        let own = used.count_at(steady_ms);
+        let others = self.totals.used.count_at(steady_ms).saturating_sub(own);
         if remaining > 0
             && own.saturating_add(remaining) > bounds::share(settings.responses_max, others)
         {
@@ -242,8 +242,8 @@ impl KeyStore {
         if kept > 0 {
             ids.entry(record.removed_ms).or_default().extend((before == 0).then_some(*id));
             tx.rows.write(Table::Key, id.to_vec(), &record);
-            used.add(now_ms, record.removed_ms, kept);
-            self.totals.used.add(now_ms, record.removed_ms, kept);
+            used.add(steady_ms, record.removed_ms, kept);
+            self.totals.used.add(steady_ms, record.removed_ms, kept);
         }
         Ok(Outcome::Several(results))
     }
@@ -271,7 +271,7 @@ impl KeyStore {
     pub(crate) fn remove_expired(
         &mut self,
         rows: &mut Overlay,
-        now_ms: u64,
+        steady_ms: SteadyMs,
         limit: usize,
     ) -> io::Result<bool> {
         self.write_pending(rows);
@@ -279,7 +279,7 @@ impl KeyStore {
         if totals.alarms == 0 {
             return Ok(false);
         }
-        let (from, to) = keys::alarm_range_from(Alarm::Key, &totals.cursor, now_ms);
+        let (from, to) = keys::alarm_range_from(SteadyAlarm::Key, &totals.cursor, steady_ms);
         let mut removed = 0;
         for (alarm, ids) in rows.scan(Table::Alarm, &from, &to, limit)? {
             let (_, client) = keys::split_idempotency_alarm(&alarm)
@@ -287,14 +287,14 @@ impl KeyStore {
             for id in ids.chunks(16) {
                 // The key may have been used again since.
                 let record: Option<KeyRecord> = read(rows, Table::Key, id)?;
-                if record.is_some_and(|record| record.removed_ms <= now_ms) {
+                if record.is_some_and(|record| record.removed_ms <= steady_ms) {
                     rows.delete(Table::Key, id.to_vec());
                 }
                 removed += 1;
             }
             rows.delete(Table::Alarm, alarm.clone());
             let mut used = KeyUsage::load(rows, &client)?;
-            used.remove_expired(now_ms);
+            used.remove_expired(steady_ms);
             used.write(rows, &client);
             totals.alarms = totals.alarms.saturating_sub(1);
             totals.cursor = alarm;
@@ -307,7 +307,7 @@ impl KeyStore {
             // New alarms are always set for a later time.
             totals.cursor = to;
         }
-        totals.used.remove_expired(now_ms);
+        totals.used.remove_expired(steady_ms);
         rows.write(Table::Register, keys::KEYS.to_vec(), totals);
         Ok(more)
     }

@@ -5,5 +5,6 @@ pub mod idempotency;
 pub mod quota;
 pub mod session;
 pub(crate) mod settings;
+pub(crate) mod steady;
 pub mod token;
 pub mod version;

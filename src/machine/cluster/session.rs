@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::codec;
 
 use crate::format::{SESSION_OUTCOMES_MAX, SESSION_TTL_MS};
-use crate::keys;
 use crate::outcome::Outcome;
 use crate::records::OUTCOMES;
 use crate::table::{Overlay, Table, View, corrupt, read_as};
+use crate::{SteadyMs, keys};
 
 /// The stored record of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct SessionRecord {
     /// The node that opened the session.
     pub node: u64,
     /// When the session last applied a group, in ms of steady time.
-    pub used_ms: u64,
+    pub used_ms: SteadyMs,
     /// Groups below this sequence number are acknowledged, and their outcomes are deleted.
     pub acked_below: u64,
 }
@@ -58,16 +58,22 @@ impl Sessions {
     }
 
     /// Opens `session` for `node` and ends the node's earlier ones.
-    pub(crate) fn open(&mut self, rows: &mut Overlay, now_ms: u64, session: u64, node: u64) {
+    pub(crate) fn open(
+        &mut self,
+        rows: &mut Overlay,
+        steady_ms: SteadyMs,
+        session: u64,
+        node: u64,
+    ) {
         self.close_if(rows, |record| record.node == node);
-        let record = SessionRecord { node, used_ms: now_ms, acked_below: 1 };
+        let record = SessionRecord { node, used_ms: steady_ms, acked_below: 1 };
         rows.write(Table::Session, keys::session_key(session), &record);
         self.open.insert(session, (record, BTreeSet::new()));
     }
 
     /// Ends the sessions that were not used for [`SESSION_TTL_MS`].
-    pub(crate) fn expire(&mut self, rows: &mut Overlay, now_ms: u64) {
-        self.close_if(rows, |record| record.used_ms.saturating_add(SESSION_TTL_MS) <= now_ms);
+    pub(crate) fn expire(&mut self, rows: &mut Overlay, steady_ms: SteadyMs) {
+        self.close_if(rows, |record| record.used_ms.saturating_add(SESSION_TTL_MS) <= steady_ms);
     }
 
     pub(crate) fn group_status(
@@ -96,7 +102,7 @@ impl Sessions {
     pub(crate) fn store_outcomes(
         &mut self,
         rows: &mut Overlay,
-        now_ms: u64,
+        steady_ms: SteadyMs,
         session: u64,
         sequence: u64,
         outcomes: &Vec<Outcome>,
@@ -104,7 +110,7 @@ impl Sessions {
         let Some((record, kept)) = self.open.get_mut(&session) else { return };
         rows.put(Table::Outcome, keys::outcome_key(session, sequence), OUTCOMES.encode(outcomes));
         kept.insert(sequence);
-        record.used_ms = now_ms;
+        record.used_ms = steady_ms;
         rows.write(Table::Session, keys::session_key(session), record);
     }
 

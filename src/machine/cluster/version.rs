@@ -93,12 +93,13 @@ fn too_new_error(subject: &str, version: u8, max: u8) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::SteadyMs;
     use crate::tests::memory::Memory;
     use crate::{Group, GroupOutcome, Machine, RANDOM_BYTES};
 
     fn raise(to: u8) -> Batch {
         let group = Group::outside_session(vec![Command::Raise { version: to }]);
-        Batch { at_ms: 1, random: [0; RANDOM_BYTES], groups: vec![group] }
+        Batch { at_ms: SteadyMs::new(1), random: [0; RANDOM_BYTES], groups: vec![group] }
     }
 
     #[test]
@@ -107,9 +108,10 @@ mod tests {
         assert_eq!(Batch::decode(&bytes, 3).unwrap(), raise(3));
         let error = Batch::decode(&bytes, 2).unwrap_err().to_string();
         assert!(error.contains("version 3") && error.contains("up to 2"), "{error}");
-        let first = Batch { at_ms: 1, random: [0; RANDOM_BYTES], groups: Vec::new() };
+        let first =
+            Batch { at_ms: SteadyMs::new(1), random: [0; RANDOM_BYTES], groups: Vec::new() };
         let first = codec::encode_versioned(VERSION_MIN, &first);
-        assert_eq!(Batch::decode(&first, 2).unwrap().at_ms, 1);
+        assert_eq!(Batch::decode(&first, 2).unwrap().at_ms, SteadyMs::new(1));
         for bytes in [&[][..], &[1, 0], &[0], &[2], &bytes[..3]] {
             assert!(Batch::decode(bytes, VERSION_MAX).is_err(), "{bytes:?}");
         }

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 use tallykeep_primitives::usage::{self, Action, UsageEntry};
 
-use crate::audit::terms::system_terms;
+use crate::audit::fields::system_fields;
 use crate::audit::{self, EntryRecord, entry};
 use crate::object::{Namespace, NamespaceId};
 use crate::table::corrupt;
@@ -37,9 +37,9 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
         None => audit::create_shard(tx, now_ms, &object)?,
     };
     let body = entry::build_body(tx.next_entry_id(), now_ms, new.json_fields().as_bytes());
-    let mut terms = system_terms(&new.r#type, new.action.name());
-    terms[Field::UserId as usize] = Some(&new.user_id);
-    let entry = EntryRecord::new(now_ms, terms, tx.entry_salt(&body), &body);
+    let mut indexed = system_fields(&new.r#type, new.action.name());
+    indexed[Field::UserId as usize] = Some(&new.user_id);
+    let entry = EntryRecord::new(now_ms, indexed, tx.entry_salt(&body), &body);
     let is_shard = audit::append(tx, &mut record, &object, Some(day), entry)?;
     if !is_shard {
         return Err(corrupt("a usage log is a limiter"));

@@ -77,7 +77,7 @@ pub(super) enum OperationDraft {
     Billed(Operation),
     Log {
         shard: ShardRef,
-        terms: Terms,
+        indexed: IndexedFields,
     },
     Import {
         keep_expired: bool,
@@ -103,7 +103,7 @@ pub(super) struct EntryDraft {
     ago_ms: u64,
     id: char,
     text: u8,
-    terms: Terms,
+    indexed: IndexedFields,
 }
 
 /// An idempotency key, drawn from a small set so that keys repeat. Requests with the same key and fingerprint always
@@ -262,7 +262,8 @@ fn client_operation() -> impl Strategy<Value = OperationDraft> {
             ShardRef::Object { object, key: *namespace().key() }
         }),
     ];
-    let log = (shard, terms()).prop_map(|(shard, terms)| OperationDraft::Log { shard, terms });
+    let log = (shard, indexed_fields())
+        .prop_map(|(shard, indexed)| OperationDraft::Log { shard, indexed });
     let counting =
         prop_oneof![12 => check().prop_map(Operation::Check), 1 => charge, 1 => reset, 1 => refund];
     let reserving = check_all().prop_map(|all| OperationDraft::Literal(Operation::CheckAll(all)));
@@ -476,6 +477,7 @@ fn operator_operation() -> impl Strategy<Value = OperationDraft> {
     });
     prop_oneof![
         1 => prop_oneof![0..1_000u64, Just(u64::MAX)]
+            .prop_map(SteadyMs::new)
             .prop_map(|until_ms| OperationDraft::Literal(Operation::RecordHeads { until_ms })),
         4 => redact.prop_map(OperationDraft::Literal),
         2 => hold.prop_map(OperationDraft::Literal),
@@ -636,13 +638,14 @@ fn import() -> impl Strategy<Value = OperationDraft> {
     let text = prop_oneof![12 => Just(0u8), 1 => Just(1)];
     // Import into some of the shards that `OperationDraft::Log` appends to, so that a shard can get both kinds of
     // writes.
-    let entry = (1..5u8, ago_ms, id, text, terms())
-        .prop_map(|(shard, ago_ms, id, text, terms)| EntryDraft { shard, ago_ms, id, text, terms });
+    let entry = (1..5u8, ago_ms, id, text, indexed_fields()).prop_map(
+        |(shard, ago_ms, id, text, indexed)| EntryDraft { shard, ago_ms, id, text, indexed },
+    );
     (any::<bool>(), prop::collection::vec(entry, 0..6))
         .prop_map(|(keep_expired, entries)| OperationDraft::Import { keep_expired, entries })
 }
 
-fn terms() -> impl Strategy<Value = Terms> {
+fn indexed_fields() -> impl Strategy<Value = IndexedFields> {
     let term = || prop::option::of((0..3u64).prop_map(|term| term.to_string().into()));
     [term(), term(), term(), term(), term(), term()]
 }
@@ -735,7 +738,11 @@ impl Sender {
                 self.group(session, number, *unacked, commands)
             }
         });
-        Batch { at_ms, groups: groups.collect(), random: [self.batches; RANDOM_BYTES] }
+        Batch {
+            at_ms: SteadyMs::new(at_ms),
+            groups: groups.collect(),
+            random: [self.batches; RANDOM_BYTES],
+        }
     }
 
     fn group(
@@ -808,10 +815,10 @@ impl Sender {
                 }
                 operation
             }
-            OperationDraft::Log { shard, terms } => {
+            OperationDraft::Log { shard, indexed } => {
                 self.logged += 1;
                 let fields = Bytes::from(format!(r#""number":{}"#, self.logged));
-                Operation::Log(NewEntry { shard: shard.clone(), terms: terms.clone(), fields })
+                Operation::Log(NewEntry { shard: shard.clone(), indexed: indexed.clone(), fields })
             }
             OperationDraft::CreateToken { new, ttl_ms } => {
                 let mut new = new.clone();
@@ -827,12 +834,12 @@ impl Sender {
             }
             OperationDraft::Import { keep_expired, entries } => {
                 let entries = entries.iter().map(|draft| {
-                    let EntryDraft { shard, ago_ms, id, text, terms } = draft;
+                    let EntryDraft { shard, ago_ms, id, text, indexed } = draft;
                     ImportedEntry {
                         object: namespace().object(&format!("shard-{shard}")),
                         day: 100 + u32::from(*shard),
                         at_ms: (self.newest_ms + 1).saturating_sub(*ago_ms),
-                        terms: terms.clone(),
+                        indexed: indexed.clone(),
                         body: format!(r#"{{"id":"{id}","text":{text}}}"#).into(),
                     }
                 });

@@ -13,7 +13,7 @@ use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
 use crate::cluster::token::TokenTotals;
 use crate::format::{LATE_USAGE_MS_MAX, PLANS_MAX, POLICIES_MAX, TOKENS_MAX};
-use crate::keys::Alarm;
+use crate::keys::{Alarm, SteadyAlarm};
 use crate::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage, TypeTotals};
 use crate::limits::limiter::Cell;
 use crate::limits::plan::PlanRecord;
@@ -28,7 +28,7 @@ pub(super) fn assert_invariants(machine: &Machine, rows: &Memory) {
     assert_eq!(Machine::load(rows).unwrap(), *machine, "the loaded machine must be identical");
     let (limiters, shards) = objects(rows);
     assert_cells(rows, &limiters, machine.steady_ms());
-    let mut windows = alarms(rows, Alarm::Window).into_iter();
+    let mut windows = alarms(rows, SteadyAlarm::Window as u8).into_iter();
     assert!(
         windows.all(|key| key >= machine.registers.window_cursor),
         "the tick's cursor must not be past any window alarm"
@@ -48,8 +48,8 @@ pub(super) fn assert_invariants(machine: &Machine, rows: &Memory) {
 /// Asserts that the next tick will not step over the alarms that a tick with these `writes` has deleted.
 pub(super) fn assert_cursors_passed_deleted_alarms(machine: &Machine, writes: &[Write]) {
     let cursors = [
-        (Alarm::Window, &machine.registers.window_cursor),
-        (Alarm::Key, &machine.keys.totals.cursor),
+        (SteadyAlarm::Window, &machine.registers.window_cursor),
+        (SteadyAlarm::Key, &machine.idempotency.totals.cursor),
     ];
     for (kind, cursor) in cursors {
         let (from, to) = keys::alarm_range_from(kind, cursor, machine.steady_ms());
@@ -78,16 +78,15 @@ fn objects(rows: &Memory) -> (Limiters, Shards) {
 
 /// Asserts that each cell (the counts of one identifier) has exactly one expiry alarm. Also asserts that each stored
 /// limiter has at least one cell, and records the total size of its cells.
-fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
+fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: SteadyMs) {
     let mut counted = Limiters::new();
     let mut expected = BTreeSet::new();
     for (key, value) in
         rows.table(Table::Cell).filter(|(key, _)| keys::split_account(key).is_none())
     {
         let cell: Cell = codec::decode(value).unwrap();
-        let ends_ms = cell.counters.ends_ms();
-        let ends_ms =
-            ends_ms.expect("a cell must have a counter").saturating_sub_signed(cell.offset_ms);
+        let ends_ms = cell.counters.ends_ms().expect("a cell must have a counter");
+        let ends_ms = SteadyMs::from_unix_ms(ends_ms, cell.offset_ms);
         assert!(
             cell.alarm_ms <= ends_ms.max(steady_ms + 1),
             "a cell's alarm must not be after its end"
@@ -96,9 +95,13 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
         let usage = counted.entry(object.to_vec()).or_default();
         usage.cells += 1;
         usage.bytes += cell.quota_bytes(identifier);
-        expected.insert(keys::alarm(Alarm::Window, cell.alarm_ms, key));
+        expected.insert(keys::steady_alarm(SteadyAlarm::Window, cell.alarm_ms, key));
     }
-    assert_eq!(alarms(rows, Alarm::Window), expected, "each cell must have exactly one alarm");
+    assert_eq!(
+        alarms(rows, SteadyAlarm::Window as u8),
+        expected,
+        "each cell must have exactly one alarm"
+    );
     assert_eq!(counted, *limiters, "the stored limiter sizes must match the cells");
 }
 
@@ -152,7 +155,7 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     let filters = rows.table(Table::Filter).count() + rows.table(Table::OverflowFilter).count();
     assert_eq!(filters, rows.table(Table::Text).count(), "a filter is deleted with its texts");
     assert!(entries.is_empty(), "entries without a shard: {entries:?}");
-    for alarm in &alarms(rows, Alarm::Shard) | &alarms(rows, Alarm::UsageShard) {
+    for alarm in &alarms(rows, Alarm::Shard as u8) | &alarms(rows, Alarm::UsageShard as u8) {
         let (at_ms, object) = keys::split_alarm(&alarm).unwrap();
         let first_ms = oldest.remove(object).expect("each shard must have exactly one alarm");
         assert!(first_ms <= at_ms, "an alarm must not precede the oldest entry");
@@ -221,7 +224,9 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
         let last = heads.get(&(shard.number, shard.next_sequence));
         let is_current = last.is_some_and(|(head, _)| head.expired == shard.first_sequence);
         assert_eq!(shard.unrecorded.is_none(), is_current || shard.number == ledger::NUMBER);
-        changed.extend(shard.unrecorded.map(|it| keys::alarm(Alarm::Head, it.since_ms, object)));
+        changed.extend(
+            shard.unrecorded.map(|it| keys::steady_alarm(SteadyAlarm::Head, it.since_ms, object)),
+        );
         let mut tree = Frontier::default();
         for sequence in 0..shard.next_sequence {
             let leaf = match entries.get(&keys::entry(shard.number, sequence)) {
@@ -247,7 +252,11 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
         }
         assert_eq!(tree, shard.tree);
     }
-    assert_eq!(alarms(rows, Alarm::Head), changed, "each unrecorded head must have an alarm");
+    assert_eq!(
+        alarms(rows, SteadyAlarm::Head as u8),
+        changed,
+        "each unrecorded head must have an alarm"
+    );
     let found = rows.table(Table::Tree).map(|(key, value)| (key.to_vec(), value.to_vec()));
     assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "the trees must match the entries");
 }
@@ -255,8 +264,8 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
 /// Asserts that each idempotency key has an expiry alarm and a stored outcome, and that the capacity used by each
 /// client is accounted for correctly.
 fn assert_keys(machine: &Machine, rows: &Memory) {
-    let found = alarms(rows, Alarm::Key);
-    let now_ms = machine.steady_ms();
+    let found = alarms(rows, SteadyAlarm::Key as u8);
+    let steady_ms = machine.steady_ms();
     let mut outcomes = 0;
     for (id, value) in rows.table(Table::Key) {
         let record: KeyRecord = codec::decode(value).unwrap();
@@ -273,26 +282,30 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
                 && ids.chunks(16).any(|listed| listed == id)
         };
         assert!(rows.table(Table::Alarm).any(lists_key), "a key has an alarm");
-        if now_ms < record.expires_ms {
+        if steady_ms < record.expires_ms {
             outcomes += record.outcomes.len() as u64;
         }
     }
-    assert_eq!(machine.keys.totals.alarms, found.len() as u64, "wrong number of key alarms");
+    assert_eq!(machine.idempotency.totals.alarms, found.len() as u64, "wrong number of key alarms");
     let clients: BTreeSet<_> =
         found.iter().map(|alarm| keys::split_idempotency_alarm(alarm).unwrap().1).collect();
     let mut used = 0;
     let mut named = BTreeSet::new();
     for (key, value) in rows.table(Table::Register) {
         if let Some(client) = keys::parse_client_usage_key(key) {
-            used += codec::decode::<KeyUsage>(value).unwrap().count_at(now_ms);
+            used += codec::decode::<KeyUsage>(value).unwrap().count_at(steady_ms);
             named.insert(client);
         }
     }
     assert!(named.is_subset(&clients), "each client's row must have an alarm that removes it");
-    assert_eq!(machine.keys.totals.used.count_at(now_ms), used, "the total usage of keys is wrong");
+    assert_eq!(
+        machine.idempotency.totals.used.count_at(steady_ms),
+        used,
+        "the total usage of keys is wrong"
+    );
     assert!(outcomes <= used, "every stored outcome must count toward the usage");
     assert!(
-        found.iter().all(|key| *key >= machine.keys.totals.cursor),
+        found.iter().all(|key| *key >= machine.idempotency.totals.cursor),
         "the tick's cursor must not be past any key alarm"
     );
 }
@@ -375,9 +388,9 @@ fn assert_usage(rows: &Memory) {
     assert_eq!(stored, counted, "the namespace sizes must match the objects");
 }
 
-fn alarms(rows: &Memory, kind: Alarm) -> BTreeSet<Vec<u8>> {
+fn alarms(rows: &Memory, kind: u8) -> BTreeSet<Vec<u8>> {
     let keys = rows.table(Table::Alarm).map(|(key, _)| key.to_vec());
-    keys.filter(|key| key[0] == kind as u8).collect()
+    keys.filter(|key| key[0] == kind).collect()
 }
 
 /// Asserts that every reservation is scheduled for expiry or removal, and that the stored reservation counts are
@@ -405,7 +418,9 @@ fn assert_reservations(rows: &Memory) {
             None => {
                 assert!(id >= &totals.removed_id[..], "the removal cursor skipped a reservation")
             }
-            Some(alarm_ms) => drop(expected.insert(keys::alarm(Alarm::Reservation, alarm_ms, id))),
+            Some(alarm_ms) => {
+                expected.insert(keys::steady_alarm(SteadyAlarm::Reservation, alarm_ms, id));
+            }
         }
         let is_open = matches!(record.state, ReservationState::Active | ReservationState::Expired);
         assert_eq!(
@@ -417,14 +432,14 @@ fn assert_reservations(rows: &Memory) {
             *clients.entry(keys::reservation_count_key(&record.client)).or_default() += 1;
         }
     }
-    assert_eq!(alarms(rows, Alarm::CommitDeadline), deadlines, "wrong deadlines");
+    assert_eq!(alarms(rows, Alarm::CommitDeadline as u8), deadlines, "wrong deadlines");
     assert_eq!(totals.expired, deadlines.len() as u64, "wrong number of expired reservations");
-    let found = alarms(rows, Alarm::Reservation);
+    let found = alarms(rows, SteadyAlarm::Reservation as u8);
     assert_eq!(found, expected, "the alarms must match the reservations");
     assert_eq!(totals.reservations, reservations, "wrong number of reservations");
     assert_eq!(totals.open, clients.values().sum::<u64>(), "wrong number of open reservations");
     assert!(
-        found.iter().all(|key| keys::split_alarm(key).unwrap().0 >= totals.from_ms),
+        found.iter().all(|key| keys::split_alarm(key).unwrap().0 >= totals.from_ms.get()),
         "the tick's cursor must not be past any reservation alarm"
     );
     let counted = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"reservation/"));
@@ -522,7 +537,7 @@ fn assert_statements(rows: &Memory) {
 /// Asserts that a task is scheduled for each row that a tick must later update or remove, and that no other tasks
 /// exist.
 fn assert_tasks(rows: &Memory) {
-    let mut tasks = alarms(rows, Alarm::Task);
+    let mut tasks = alarms(rows, Alarm::Task as u8);
     let from = rows.get(Table::Register, keys::SCHEDULE).unwrap();
     assert!(tasks.first().is_none_or(|first| from.unwrap() <= *first), "ticks find all tasks");
     let mut take_rows = |kind| -> BTreeSet<_> {

@@ -52,7 +52,7 @@ pub(super) struct Model {
     keys: BTreeMap<[u8; 16], KeyRecord>,
     /// The storage used by idempotency keys. Each tuple contains a client, the time at which the storage is freed, and
     /// the number of stored outcomes.
-    key_usage: Vec<([u8; 16], u64, usize)>,
+    key_usage: Vec<([u8; 16], SteadyMs, usize)>,
     /// The policies, by namespace and type.
     policies: BTreeMap<(NamespaceId, String), ModelPolicy>,
     /// The number of deleted policies that still have customer terms stored. A later tick removes those terms.
@@ -192,7 +192,7 @@ struct ModelShard {
     /// import of entries that have already expired.
     postponed_ms: Option<u64>,
     /// The time, the indexed fields and the body of each entry.
-    entries: Vec<(u64, Terms, Bytes)>,
+    entries: Vec<(u64, IndexedFields, Bytes)>,
 }
 
 /// The dates of the first days after the Unix epoch. The random batches never reach a later day.
@@ -200,19 +200,25 @@ const DAYS: [&str; 6] =
     ["1970-01-01", "1970-01-02", "1970-01-03", "1970-01-04", "1970-01-05", "1970-01-06"];
 
 impl Model {
+    /// Returns the steady time. The model's clock is never set, so its offset is 0.
+    fn steady_ms(&self) -> SteadyMs {
+        SteadyMs::from_unix_ms(self.now_ms, 0)
+    }
+
     pub(super) fn apply(&mut self, batch: &Batch) -> Vec<GroupOutcome> {
-        if batch.at_ms < self.now_ms {
+        if batch.at_ms < self.steady_ms() {
             return vec![GroupOutcome::Stale; batch.groups.len()];
         }
-        if batch.at_ms > self.now_ms {
+        if batch.at_ms > self.steady_ms() {
             self.entries_in_current_ms = 0;
         }
-        self.now_ms = batch.at_ms;
+        self.now_ms = batch.at_ms.to_unix_ms(0);
         self.random.copy_from_slice(&batch.random[..6]);
         batch.groups.iter().map(|group| self.apply_group(group)).collect()
     }
 
     fn apply_group(&mut self, group: &Group) -> GroupOutcome {
+        let steady_ms = self.steady_ms();
         if group.session == 0 {
             let outcomes = group.commands.iter().map(|command| self.apply_system_command(command));
             return GroupOutcome::Done(outcomes.collect());
@@ -232,7 +238,7 @@ impl Model {
         if self.applied.range((group.session, below)..(group.session + 1, 0)).count() >= 256 {
             return GroupOutcome::SessionFull;
         }
-        session.used_ms = self.now_ms;
+        session.used_ms = steady_ms;
         let outcomes = group.commands.iter().map(|command| match command {
             Command::One(operation) => self.apply_operation(operation),
             Command::Several { key: Some(key), operations } => {
@@ -310,7 +316,7 @@ impl Model {
             Operation::Refund(refund) => self.refund(refund),
             Operation::RecordHead(_) => unreachable!("no random batch exports a bundle"),
             Operation::RecordHeads { until_ms } => {
-                self.record_heads(*until_ms);
+                self.record_heads(until_ms.to_unix_ms(0));
                 Outcome::Done
             }
             Operation::Log(entry) => self.log(entry),
@@ -396,23 +402,23 @@ impl Model {
     }
 
     fn apply_idempotent(&mut self, key: &IdempotencyKey, operations: &[Operation]) -> Outcome {
-        let now_ms = self.now_ms;
+        let steady_ms = self.steady_ms();
         let settings = self.settings.idempotency;
-        let live = |record: &KeyRecord| now_ms < record.expires_ms;
+        let live = |record: &KeyRecord| steady_ms < record.expires_ms;
         let existing = self.keys.get(&key.id).filter(|record| live(record)).cloned();
         let mut record = match existing {
             Some(record) if record.fingerprint == key.fingerprint => record,
             Some(_) => return Outcome::Rejected(Rejection::KeyReused),
             None => {
                 let expires_ms = match key.ttl_ms {
-                    Some(ttl_ms) if ttl_ms < settings.retention_ms => now_ms + ttl_ms,
-                    _ => now_ms + settings.retention_ms,
+                    Some(ttl_ms) if ttl_ms < settings.retention_ms => steady_ms + ttl_ms,
+                    _ => steady_ms + settings.retention_ms,
                 };
                 KeyRecord {
                     fingerprint: key.fingerprint,
                     client: key.client,
                     expires_ms,
-                    removed_ms: KeyUsage::round_expiry(now_ms, expires_ms),
+                    removed_ms: KeyUsage::round_expiry(steady_ms, expires_ms),
                     operations: operations.len() as u32,
                     outcomes: BTreeMap::new(),
                 }
@@ -420,7 +426,7 @@ impl Model {
         };
         let used_capacity = |is_own: bool| -> usize {
             let key_usage = self.key_usage.iter().filter(|(client, until_ms, _)| {
-                now_ms < *until_ms && (*client == record.client) == is_own
+                steady_ms < *until_ms && (*client == record.client) == is_own
             });
             key_usage.map(|(_, _, outcomes)| outcomes).sum()
         };
@@ -574,7 +580,7 @@ impl Model {
     fn open_session(&mut self, node: u64) -> Outcome {
         self.sessions_created += 1;
         self.sessions.retain(|_, session| session.node != node);
-        let record = SessionRecord { node, used_ms: self.now_ms, acked_below: 1 };
+        let record = SessionRecord { node, used_ms: self.steady_ms(), acked_below: 1 };
         self.sessions.insert(self.sessions_created, record);
         Outcome::SessionOpened { session: self.sessions_created }
     }
@@ -829,7 +835,7 @@ impl Model {
             return Outcome::Rejected(rejection);
         }
         let shard = self.shard(&object, day.map(|day| day as u32));
-        shard.entries.push((now_ms, entry.terms.clone(), body));
+        shard.entries.push((now_ms, entry.indexed.clone(), body));
         Outcome::Logged { id: id.to_be_bytes() }
     }
 
@@ -863,7 +869,7 @@ impl Model {
         keep_expired: bool,
         full: &BTreeMap<ObjectId, ImportStatus>,
     ) -> ImportStatus {
-        let ImportedEntry { object, day, at_ms, terms, body } = entry;
+        let ImportedEntry { object, day, at_ms, indexed, body } = entry;
         let sort_key = |at_ms: u64, body: &Bytes| {
             let text = String::from_utf8_lossy(body);
             let id = text.strip_prefix("{\"id\":\"").map(|text| text[..1].to_owned());
@@ -901,7 +907,7 @@ impl Model {
         if is_expired {
             shard.postponed_ms = shard.postponed_ms.or(Some(now_ms));
         }
-        shard.entries.push((*at_ms, terms.clone(), body.clone()));
+        shard.entries.push((*at_ms, indexed.clone(), body.clone()));
         ImportStatus::Added
     }
 
@@ -927,7 +933,7 @@ impl Model {
         let Some((shard, position)) = found else {
             return RedactStatus::Rejected(Rejection::UnknownEntry);
         };
-        let (at_ms, terms, body) = &mut shard.entries[position];
+        let (at_ms, indexed, body) = &mut shard.entries[position];
         let text = String::from_utf8(body.to_vec()).unwrap();
         if let Some((_, rest)) = text.split_once(r#""details":{"ledger":"#) {
             return match rest.split(',').next().unwrap().parse().unwrap() {
@@ -943,13 +949,15 @@ impl Model {
         let details = format!(r#"{{"ledger":{ledger},"payload":"{payload}"}}"#);
         let fields = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
         *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{fields}}}"#).into();
-        *terms = [Some("redacted".into()), Some("redacted".into()), None, None, None, None];
+        *indexed = [Some("redacted".into()), Some("redacted".into()), None, None, None, None];
         RedactStatus::Now { ledger }
     }
 
     fn tick(&mut self) -> Outcome {
         let now_ms = self.now_ms;
-        self.sessions.retain(|_, session| now_ms - session.used_ms < 60 * 60 * 1000);
+        let steady_ms = self.steady_ms();
+        self.sessions
+            .retain(|_, session| steady_ms.duration_since_ms(session.used_ms) < 60 * 60 * 1000);
         let cells = self.cells.len();
         self.cells.retain(|_, cell| {
             if cell.alarm_ms <= now_ms {
@@ -1037,7 +1045,7 @@ impl Model {
             let counts = counts.map(|limit| {
                 (limit.limit.name, (limit.counter.count_at(0), limit.counter.ends_ms()))
             });
-            (key.to_vec(), (alarm_ms, counts.collect()))
+            (key.to_vec(), (alarm_ms.to_unix_ms(0), counts.collect()))
         });
         assert_eq!(found.collect::<BTreeMap<_, _>>(), expected.collect(), "the cells");
 
@@ -1049,7 +1057,7 @@ impl Model {
             rows.entries().into_iter().partition(|(key, _)| number(key) == ledger::NUMBER);
         assert_eq!(ledger.len() as u64, self.ledger, "the ledger");
         let found = found.iter().map(|(key, value)| {
-            let EntryRecord { at_ms, terms, body, .. } = EntryRecord::decode(value).unwrap();
+            let EntryRecord { at_ms, indexed, body, .. } = EntryRecord::decode(value).unwrap();
             let mut body = body.to_vec();
             // A redacted entry contains a salted hash of its original text. The model does not know the salt, so
             // replace the hash with the model's placeholder.
@@ -1059,7 +1067,7 @@ impl Model {
             }
             (
                 (number(key), number(&key[8..])),
-                (at_ms, terms.map(|term| term.map(Box::from)), Bytes::from(body)),
+                (at_ms, indexed.map(|value| value.map(Box::from)), Bytes::from(body)),
             )
         });
         let entries: BTreeMap<_, _> = entries.collect();
@@ -1099,11 +1107,11 @@ impl Model {
         assert_eq!(usage.objects, sizes.len() as u64, "the number of objects");
         assert_eq!(usage.bytes, sizes.values().sum::<u64>(), "the total size of the objects");
 
-        let live = |(_, record): &(&[u8; 16], &KeyRecord)| self.now_ms < record.expires_ms;
+        let live = |(_, record): &(&[u8; 16], &KeyRecord)| self.steady_ms() < record.expires_ms;
         let expected = self.keys.iter().filter(live).map(|(id, record)| (*id, record.clone()));
         let found = rows.table(Table::Key).filter_map(|(id, value)| {
             let record: KeyRecord = codec::decode(value).unwrap();
-            (self.now_ms < record.expires_ms).then_some((id.try_into().unwrap(), record))
+            (self.steady_ms() < record.expires_ms).then_some((id.try_into().unwrap(), record))
         });
         let expected: BTreeMap<_, _> = expected.collect();
         assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "the idempotency records");

@@ -122,7 +122,7 @@ proptest! {
                 let to_ms = replica.machine.now_ms().saturating_add_signed(shift * scale_ms);
                 let commands = std::sync::Arc::new(vec![Command::One(Operation::SetClock { to_ms })]);
                 let session = replica.machine.registers.sessions;
-                let sequence = (1 << 32) + batch.at_ms;
+                let sequence = (1 << 32) + batch.at_ms.get();
                 batch.groups.insert(0, Group { session, sequence, acked_below: 0, commands });
             }
             sender.record_reservations(&replica.apply(&batch));

@@ -168,7 +168,11 @@ impl Server {
     }
 
     fn apply(&mut self, group: Group) -> Outcome {
-        let batch = Batch { at_ms: self.now_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
+        let batch = Batch {
+            at_ms: SteadyMs::new(self.now_ms),
+            random: [0; RANDOM_BYTES],
+            groups: vec![group],
+        };
         let (mut outcomes, effects) = self.machine.apply(&self.rows, &batch).unwrap();
         self.rows.apply(&effects);
         self.applied.push(batch);

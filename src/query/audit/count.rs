@@ -162,7 +162,7 @@ struct Counter<'a> {
     values: HashMap<Box<str>, u64>,
     /// The total size of the groups' values.
     bytes: usize,
-    /// A buffer for the number of a block's entries with each [code](EntryReader::term_code). All are 0 between blocks.
+    /// A buffer for the number of a block's entries with each [code](EntryReader::value_code). All are 0 between blocks.
     by_code: [u64; 256],
 }
 
@@ -193,7 +193,7 @@ impl Counter<'_> {
         for interval in sequences.chunk_by(|one, next| start_ms(one) == start_ms(next)) {
             let at_ms = entries.loaded_time_ms(interval[0]);
             match grouping.by {
-                Some(GroupBy::Field(field)) => self.add_terms(at_ms, entries, interval, field),
+                Some(GroupBy::Field(field)) => self.add_values(at_ms, entries, interval, field),
                 _ => self.add(at_ms, None, interval.len() as u64),
             }
         }
@@ -201,12 +201,12 @@ impl Counter<'_> {
     }
 
     /// Counts entries of one block and one interval by a field, and looks up each distinct value only once.
-    fn add_terms(&mut self, at_ms: u64, entries: &EntryReader, sequences: &[u64], field: Field) {
-        let code = |sequence: &u64| usize::from(entries.term_code(*sequence, field));
+    fn add_values(&mut self, at_ms: u64, entries: &EntryReader, sequences: &[u64], field: Field) {
+        let code = |sequence: &u64| usize::from(entries.value_code(*sequence, field));
         sequences.iter().for_each(|sequence| self.by_code[code(sequence)] += 1);
         for sequence in sequences {
             if let count @ 1.. = std::mem::take(&mut self.by_code[code(sequence)]) {
-                self.add(at_ms, entries.term(*sequence, field), count);
+                self.add(at_ms, entries.value(*sequence, field), count);
             }
         }
     }

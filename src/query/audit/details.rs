@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use tallykeep_machine::audit::json::{Tokens, is_standard_field};
-use tallykeep_machine::{Field, Terms};
+use tallykeep_machine::{Field, IndexedFields};
 use tallykeep_primitives::altered::original_name;
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
@@ -199,7 +199,7 @@ pub(crate) fn fold_case(text: &str) -> String {
 }
 
 /// Validates an entry's JSON, and returns those of its indexed fields that are strings.
-pub(crate) fn parse_terms(body: &[u8]) -> io::Result<Terms<Cow<'_, str>>> {
+pub(crate) fn parse_indexed_fields(body: &[u8]) -> io::Result<IndexedFields<Cow<'_, str>>> {
     let fields: BTreeMap<Text<'_>, &RawValue> = serde_json::from_slice(body)?;
     Ok(Field::ALL
         .map(|field| Tokens(fields.get(&Text(field.name().into()))?.get()).next()?.decode_string()))

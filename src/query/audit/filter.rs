@@ -12,7 +12,7 @@ use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
 
-use super::details::{DetailsPath, Scalar, contains_text, fold_case, parse_terms, to_str};
+use super::details::{DetailsPath, Scalar, contains_text, fold_case, parse_indexed_fields, to_str};
 use crate::bounds::BYTES_PER_ROW;
 
 /// The shards that a query covers.
@@ -169,7 +169,7 @@ impl Filter {
     }
 
     /// Returns true if the filter has a condition on an indexed field.
-    pub(crate) fn reads_terms(&self) -> bool {
+    pub(crate) fn reads_indexed_fields(&self) -> bool {
         self.list_comparisons().next().is_some()
     }
 
@@ -180,7 +180,7 @@ impl Filter {
 
     /// Returns true if every entry in the time range matches.
     pub fn is_time_only(&self) -> bool {
-        !self.reads_terms() && !self.reads_bodies()
+        !self.reads_indexed_fields() && !self.reads_bodies()
     }
 
     /// Returns true if the timestamps of `run` (consecutive entries in timestamp order) overlap the filter's time
@@ -195,26 +195,29 @@ impl Filter {
     /// # Errors
     /// If the entry's text is not a JSON object.
     pub fn accepts(&self, entry: &tallykeep_tlog::Entry) -> io::Result<bool> {
-        let mut terms = parse_terms(&entry.text)?;
-        terms[Field::WrittenBy as usize].take_if(|_| entry.imported_ms.is_some());
-        Ok(self.accepts_terms(|field| terms[field as usize].as_deref())
+        let mut indexed = parse_indexed_fields(&entry.text)?;
+        indexed[Field::WrittenBy as usize].take_if(|_| entry.imported_ms.is_some());
+        Ok(self.accepts_indexed_fields(|field| indexed[field as usize].as_deref())
             && self.accepts_content(&entry.text, &self.build_needles(), &mut 0)?)
     }
 
-    /// Returns true if an entry's indexed fields match. `term` returns the value of a field.
-    pub(crate) fn accepts_terms<'a>(&self, term: impl Fn(Field) -> Option<&'a str>) -> bool {
+    /// Returns true if an entry's indexed fields match. `value` returns the value of a field.
+    pub(crate) fn accepts_indexed_fields<'a>(
+        &self,
+        value: impl Fn(Field) -> Option<&'a str>,
+    ) -> bool {
         let is_selected = |field: &Field| {
-            term(*field).is_some_and(|term| {
-                let has_prefix = |all: &BTreeSet<String>| all.iter().any(|it| term.starts_with(it));
-                self.texts.get(field).is_some_and(|accepted| accepted.contains(term))
+            value(*field).is_some_and(|value| {
+                let has_prefix =
+                    |all: &BTreeSet<String>| all.iter().any(|it| value.starts_with(it));
+                self.texts.get(field).is_some_and(|accepted| accepted.contains(value))
                     || self.prefixes.get(field).is_some_and(has_prefix)
             })
         };
         self.texts.keys().chain(self.prefixes.keys()).all(is_selected)
-            && self
-                .excluded_texts
-                .iter()
-                .all(|(field, excluded)| term(*field).is_none_or(|term| !excluded.contains(term)))
+            && self.excluded_texts.iter().all(|(field, excluded)| {
+                value(*field).is_none_or(|value| !excluded.contains(value))
+            })
     }
 
     /// Returns searchers for the bytes that a matching body must contain, unless it has an escape sequence. Such a search

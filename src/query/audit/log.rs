@@ -44,7 +44,7 @@ impl Log {
     /// Like [`Self::append`], with the JSON of the other fields.
     pub fn append_with(&mut self, day: u32, at_ms: u64, texts: Texts, fields: &str) -> Vec<u8> {
         let [type_, action, user_id, ip] = texts;
-        let terms = [type_, action, user_id, ip, None, None];
+        let indexed = [type_, action, user_id, ip, None, None];
         self.entries += 1;
         let mut body = format!("{{\"id\":\"{}\",\"timestamp\":{at_ms}", self.entries);
         for (name, text) in ["type", "action", "userId", "ip"].iter().zip(texts) {
@@ -74,7 +74,7 @@ impl Log {
             shard.steps_back.push(TimeRegression { sequence, from_ms, to_ms: at_ms });
         }
         let sequence = shard.next_sequence;
-        let entry = EntryRecord::new(at_ms, terms, [3; SALT_BYTES], &body);
+        let entry = EntryRecord::new(at_ms, indexed, [3; SALT_BYTES], &body);
         self.rows.update(|rows| store::push(rows, &mut shard, entry));
         shard.tree.push(
             sequence,

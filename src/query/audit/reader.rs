@@ -223,10 +223,11 @@ impl Reader {
                 entries.load(snapshot, block)?;
             }
             *rows_read += candidates.len().div_ceil(SUMMARIZED_ENTRIES_PER_ROW);
-            if filter.reads_terms() && !candidates.is_empty() {
+            if filter.reads_indexed_fields() && !candidates.is_empty() {
                 // Comparing a block's entries with one prefix costs about as much as reading a row.
                 *rows_read += filter.prefixes.values().map(BTreeSet::len).sum::<usize>();
-                candidates.retain(|at| filter.accepts_terms(|field| entries.term(*at, field)));
+                candidates
+                    .retain(|at| filter.accepts_indexed_fields(|field| entries.value(*at, field)));
             }
             if filter.order == Order::Desc {
                 candidates.make_contiguous().reverse();

@@ -4,14 +4,14 @@ use std::io;
 use std::ops::Range;
 
 use tallykeep_machine::audit::{EntryReader, EntryRecord, index, redaction, store};
-use tallykeep_machine::{Field, ObjectRef, Shard, Table, Terms, keys};
+use tallykeep_machine::{Field, IndexedFields, ObjectRef, Shard, Table, keys};
 use tallykeep_tlog::bundle::Line;
 use tallykeep_tlog::{
     Hash, HashReader, Proof, ReceiptPayload, Salt, SignedCheckpoint, TILE_HEIGHT, TILE_WIDTH, Tile,
     Tree, leaf_hash,
 };
 
-use super::details::parse_terms;
+use super::details::parse_indexed_fields;
 use super::ledger::Redaction;
 use super::shards::Shards;
 use crate::audit::ledger;
@@ -30,13 +30,13 @@ pub struct LocatedEntry {
     pub salt: Salt,
     /// The entry's JSON object.
     pub text: Vec<u8>,
-    terms: Terms,
+    indexed: IndexedFields,
 }
 
 impl LocatedEntry {
     /// Returns true if a query with the field values of `filter` would return this entry.
     pub fn matches_fields(&self, filter: &Filter) -> bool {
-        filter.accepts_terms(|field| self.terms[field as usize].as_deref())
+        filter.accepts_indexed_fields(|field| self.indexed[field as usize].as_deref())
     }
 }
 
@@ -57,10 +57,10 @@ pub fn find(
     while let Some((_, object, shard)) = shards.next(snapshot, &filter)? {
         let mut entries = EntryReader::new(shard.number);
         if let Some(sequence) = entries.find(snapshot, &shard, (at_ms, id.as_bytes()))? {
-            let EntryRecord { salt, body, terms, .. } = entries.get(snapshot, sequence)?;
+            let EntryRecord { salt, body, indexed, .. } = entries.get(snapshot, sequence)?;
             let text = body.to_vec();
-            let terms = terms.map(|term| term.map(Box::from));
-            return Ok(Some(LocatedEntry { object, shard, sequence, salt, text, terms }));
+            let indexed = indexed.map(|value| value.map(Box::from));
+            return Ok(Some(LocatedEntry { object, shard, sequence, salt, text, indexed }));
         }
     }
     Ok(None)
@@ -147,8 +147,8 @@ pub fn verify(
                     "an entry is redacted, but the ledger has no event for it",
                 ));
             }
-            verify_terms(&entry)?;
-            index::verify(snapshot, shard, sequence, entry.terms)?;
+            verify_indexed_fields(&entry)?;
+            index::verify(snapshot, shard, sequence, entry.indexed)?;
             store::verify_filters(snapshot, shard, sequence, entry.body)?;
             Ok(leaf_hash(&entry.leaf()))
         }
@@ -156,13 +156,13 @@ pub fn verify(
 }
 
 /// Verifies that the values under which an entry is indexed are those in its body.
-fn verify_terms(entry: &EntryRecord<'_>) -> io::Result<()> {
+fn verify_indexed_fields(entry: &EntryRecord<'_>) -> io::Result<()> {
     let invalid = |error| inconsistent(format!("an entry is not valid JSON: {error}"));
-    let mut terms = parse_terms(entry.body).map_err(invalid)?;
+    let mut indexed = parse_indexed_fields(entry.body).map_err(invalid)?;
     // These JSON fields are not always indexed: see `Field`.
-    terms[Field::Tenant as usize].take_if(|_| entry.terms[Field::Tenant as usize].is_none());
-    terms[Field::WrittenBy as usize].take_if(|_| entry.imported_ms.is_some());
-    if terms.each_ref().map(Option::as_deref) != entry.terms {
+    indexed[Field::Tenant as usize].take_if(|_| entry.indexed[Field::Tenant as usize].is_none());
+    indexed[Field::WrittenBy as usize].take_if(|_| entry.imported_ms.is_some());
+    if indexed.each_ref().map(Option::as_deref) != entry.indexed {
         return Err(inconsistent("an entry is indexed under other values, so queries miss it"));
     }
     Ok(())
@@ -318,10 +318,10 @@ mod tests {
 
     #[test]
     fn an_entry_indexed_under_the_wrong_tenant_fails_verification() {
-        let is_valid = |tenant: &str, term| {
+        let is_valid = |tenant: &str, value| {
             let body = format!(r#"{{"id":"a","timestamp":1,"tenant":{tenant}}}"#);
-            let terms = [None, None, None, None, term, None];
-            verify_terms(&EntryRecord::new(1, terms, [3; 16], body.as_bytes())).is_ok()
+            let indexed = [None, None, None, None, value, None];
+            verify_indexed_fields(&EntryRecord::new(1, indexed, [3; 16], body.as_bytes())).is_ok()
         };
         assert!(is_valid(r#""acme""#, Some("acme")));
         assert!(is_valid(r#""acme""#, None));

@@ -55,10 +55,7 @@ pub(super) fn sizes(cells: &[(String, Cell)]) -> Sizes {
     Sizes {
         keys: cells.len() as u64,
         bytes: cells.iter().map(|(identifier, cell)| cell.quota_bytes(identifier)).sum(),
-        alarm_ms: cells
-            .iter()
-            .map(|(_, cell)| cell.alarm_ms.saturating_add_signed(cell.offset_ms))
-            .min(),
+        alarm_ms: cells.iter().map(|(_, cell)| cell.alarm_ms.to_unix_ms(cell.offset_ms)).min(),
     }
 }
 

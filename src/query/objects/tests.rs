@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 
 use tallykeep_machine::limits::limiter::{Cell, Counter, Counters, LimitCounter, Window};
-use tallykeep_machine::{CellSnapshot, Namespace, ObjectRef, Row, Table, View, keys};
+use tallykeep_machine::{CellSnapshot, Namespace, ObjectRef, Row, SteadyMs, Table, View, keys};
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
 
@@ -73,7 +73,7 @@ fn put_limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
         let limit = tallykeep_primitives::limit::Limit::new(1, 1);
         let counter = Counter::FixedWindow(window);
         let counters = Counters(vec![LimitCounter { limit, is_guide: true, counter }]);
-        let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
+        let cell = Cell { alarm_ms: SteadyMs::new(90 + count), offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));
         usage.cells += 1;
         usage.bytes += cell.quota_bytes(identifier);

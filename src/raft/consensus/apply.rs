@@ -11,7 +11,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
-use tallykeep_machine::{Batch, Effects, Event, Machine, check_state_version};
+use tallykeep_machine::{Batch, Effects, Event, Machine, SteadyMs, check_state_version};
 use tallykeep_runtime::background::{blocking, run_blocking, run_in_place};
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{Snapshots, StateStorage};
@@ -39,7 +39,7 @@ pub struct Progress {
     /// Term of the last applied entry.
     pub term: u64,
     /// The steady time of the last batch, in ms.
-    pub steady_ms: u64,
+    pub steady_ms: SteadyMs,
     /// The mapping from steady time to Unix time.
     pub clock: tallykeep_machine::Clock,
     /// The newest command version that the log may contain.
@@ -52,20 +52,20 @@ pub struct Progress {
 #[derive(Clone, Default)]
 pub(crate) struct EventListener(Arc<OnceLock<Box<OnEvents>>>);
 
-type OnEvents = dyn Fn(u64, &[Event]) + Send + Sync;
+type OnEvents = dyn Fn(SteadyMs, &[Event]) + Send + Sync;
 
 impl EventListener {
     /// Sets the callback, which receives the steady time, in ms, and the events of each batch. Only the first call has
     /// an effect.
-    pub(crate) fn set(&self, on_events: impl Fn(u64, &[Event]) + Send + Sync + 'static) {
+    pub(crate) fn set(&self, on_events: impl Fn(SteadyMs, &[Event]) + Send + Sync + 'static) {
         let _ = self.0.set(Box::new(on_events));
     }
 
-    fn notify(&self, now_ms: u64, events: &[Event]) {
+    fn notify(&self, steady_ms: SteadyMs, events: &[Event]) {
         if let Some(on_events) = self.0.get()
             && !events.is_empty()
         {
-            on_events(now_ms, events);
+            on_events(steady_ms, events);
         }
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use tallykeep_machine::{Snapshot, SnapshotSource};
+use tallykeep_machine::{Snapshot, SnapshotSource, SteadyMs};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_runtime::deadline;
@@ -49,7 +49,7 @@ pub struct ReadIndex {
     /// The log index that has to be applied.
     pub(crate) index: u64,
     /// The steady time on the leader, in ms.
-    pub(crate) steady_ms: u64,
+    pub(crate) steady_ms: SteadyMs,
     /// The leader's state hash at `index`, with which a follower detects divergence. Set only in replies to other
     /// nodes.
     position: Option<Position>,

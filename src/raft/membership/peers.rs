@@ -16,13 +16,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use tallykeep_api_types::{Disk, Role};
+use tallykeep_machine::SteadyMs;
 use tallykeep_peer::{Addresses, Dial, Identity, Link};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_runtime::clock::Clock;
 use tallykeep_runtime::task_monitor::TaskMonitor;
 
 use super::addresses::AddressBook;
-use super::join::{DurableWatermark, Grant, JoinReport, PeerRecord, PeerWatermarks};
+use super::join::{DurableWatermark, JoinReport, PeerRecord, PeerWatermarks, RejoinPermit};
 use super::members::Members;
 use crate::calls::{REJOIN, STATUS, StatusRequest};
 use crate::clock::{PeerClock, SteadyTime};
@@ -89,7 +90,7 @@ pub struct Status {
     /// On the leader, the lag of each standby for which it is known, in ms. Empty on other nodes.
     pub standby_lags_ms: BTreeMap<u64, u64>,
     /// The steady time of the last batch that the node has applied, in ms.
-    pub applied_ms: u64,
+    pub applied_ms: SteadyMs,
     /// The node's join state.
     pub join: JoinReport,
     /// The node's start counter, term and commit index, as synced to its disk.
@@ -375,13 +376,13 @@ impl Peers {
         self.remembered.get(peer)
     }
 
-    /// Requests permission to rejoin from every peer, and returns the grant with the latest term.
-    pub(crate) async fn request_rejoin(&self, version_max: u8) -> Option<Grant> {
+    /// Requests permission to rejoin from every peer, and returns the permit with the latest term.
+    pub(crate) async fn request_rejoin(&self, version_max: u8) -> Option<RejoinPermit> {
         let links = self.links();
         let calls =
             links.values().map(|link| timeout(REQUEST_TIMEOUT, link.call(REJOIN, &version_max)));
-        let grants = join_all(calls).await.into_iter().filter_map(|reply| reply.ok()?.ok()?);
-        grants.max_by_key(|grant| grant.term)
+        let permits = join_all(calls).await.into_iter().filter_map(|reply| reply.ok()?.ok()?);
+        permits.max_by_key(|permit| permit.term)
     }
 
     /// Returns the last status of `peer`, regardless of its age.
@@ -528,7 +529,7 @@ pub(crate) mod tests {
             version_max: tallykeep_machine::VERSION_MIN,
             standbys: BTreeSet::new(),
             standby_lags_ms: BTreeMap::new(),
-            applied_ms: 0,
+            applied_ms: SteadyMs::ZERO,
             join: JoinReport::default(),
             watermark: DurableWatermark::default(),
             memory: PeerRecord::default(),

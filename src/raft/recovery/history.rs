@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use tallykeep_machine::{Table, View, Write, keys};
+use tallykeep_machine::{SteadyMs, Table, View, Write, keys};
 use tallykeep_peer::Link;
 
 use crate::calls::COMPARE;
@@ -85,7 +85,7 @@ struct LocalHistory {
     hashes: VecDeque<u64>,
     last: u64,
     /// The index and the steady time, in ms, of each recent batch. A standby's lag is measured with them.
-    batch_times: VecDeque<(u64, u64)>,
+    batch_times: VecDeque<(u64, SteadyMs)>,
     /// `batch_times` contains every applied batch after this index.
     timed_after: u64,
 }
@@ -151,7 +151,7 @@ impl History {
     }
 
     /// Records the steady time, in ms, of the batch in entry `index`, which was just applied.
-    pub(crate) fn record_batch_time(&self, index: u64, steady_ms: u64) {
+    pub(crate) fn record_batch_time(&self, index: u64, steady_ms: SteadyMs) {
         let mut applied = self.applied.lock();
         if applied.batch_times.len() == HASHES_MAX
             && let Some((oldest, _)) = applied.batch_times.pop_front()
@@ -162,14 +162,19 @@ impl History {
     }
 
     /// Returns the age, in ms, of the first applied batch after entry `index`, or 0 if there is no such batch. Returns
-    /// `None` if that batch is not among the recent ones. `now_ms` is the steady time.
-    pub(crate) fn age_of_next_batch_ms(&self, index: u64, now_ms: u64) -> Option<u64> {
+    /// `None` if that batch is not among the recent ones.
+    pub(crate) fn age_of_next_batch_ms(&self, index: u64, steady_ms: SteadyMs) -> Option<u64> {
         let applied = self.applied.lock();
         if index < applied.timed_after {
             return None;
         }
         let next = applied.batch_times.partition_point(|(batch, _)| *batch <= index);
-        Some(applied.batch_times.get(next).map_or(0, |(_, at_ms)| now_ms.saturating_sub(*at_ms)))
+        Some(
+            applied
+                .batch_times
+                .get(next)
+                .map_or(0, |(_, at_ms)| steady_ms.duration_since_ms(*at_ms)),
+        )
     }
 
     /// Returns the hash and epoch of entry `index`, if it is among the recently applied entries.

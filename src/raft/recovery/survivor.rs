@@ -16,7 +16,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::{EntryPayload, RaftLogReader};
 
-use tallykeep_machine::{Batch, Machine, VERSION_MAX};
+use tallykeep_machine::{Batch, Machine, SteadyMs, VERSION_MAX};
 use tallykeep_peer::{Dial, Incarnation};
 use tallykeep_storage::{LogStorage, ReplacedMarker, Snapshots, StateStorage};
 
@@ -96,7 +96,7 @@ impl Survivor {
                 break;
             }
         }
-        Ok((steady_ms > 0).then(|| machine.clock().to_unix_ms(steady_ms)))
+        Ok((steady_ms > SteadyMs::ZERO).then(|| machine.clock().to_unix_ms(steady_ms)))
     }
 
     /// Asks the other members whether the cluster still works, or whether one of them has taken over.

@@ -94,7 +94,7 @@ pub fn log(body: &[u8]) -> Verdict {
             return assert_client_error(&error, body);
         }
     };
-    let LogEntry { members, terms } = &entry;
+    let LogEntry { members, indexed } = &entry;
     let max_bytes = 9 * body.len() / 4 + ALTERED_BYTES_MAX + 64;
     assert!(members.len() <= max_bytes, "the entry is much longer than its body");
     assert!(!members.contains(&b'\n'), "the entry contains a newline");
@@ -103,13 +103,13 @@ pub fn log(body: &[u8]) -> Verdict {
     // single byte.
     let body = [br#"{"id":"a-1","timestamp":7,"#, &members[..], b"}"].concat();
     assert_json(&body);
-    let imported = ParsedImport { at_ms: 7, terms: terms.clone(), body: body.clone().into() };
+    let imported = ParsedImport { at_ms: 7, indexed: indexed.clone(), body: body.clone().into() };
     assert_eq!(fuzzing::parse_import(&body), Ok(imported));
 
     // Compare the fields with those that serde_json finds, if it can parse the entry. Unlike the
     // audit log, serde_json rejects numbers beyond the range of an `f64`.
     if let Ok(value) = serde_json::from_slice::<Value>(&body) {
-        for (name, found) in ["type", "action", "userId", "ip"].iter().zip(terms) {
+        for (name, found) in ["type", "action", "userId", "ip"].iter().zip(indexed) {
             let text = value.get(name).and_then(Value::as_str);
             assert_eq!(text, found.as_deref(), "{name}");
             assert!(text.is_none_or(|text| text.len() <= NAME_BYTES_MAX));

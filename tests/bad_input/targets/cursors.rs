@@ -8,7 +8,7 @@ use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::audit::ledger;
 use tallykeep_machine::{
     Batch, Command, Field, Group, Machine, Namespace, NewEntry, ObjectRef, Operation, RANDOM_BYTES,
-    ShardRef,
+    ShardRef, SteadyMs,
 };
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
@@ -42,7 +42,8 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
     let mut apply = |at_ms, session, sequence, command| {
         let commands = Arc::new(vec![command]);
         let group = Group { session, sequence, acked_below: 0, commands };
-        let batch = Batch { at_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
+        let batch =
+            Batch { at_ms: SteadyMs::new(at_ms), random: [0; RANDOM_BYTES], groups: vec![group] };
         let (_, effects) = machine.apply(&store, &batch).expect("the batch is applied");
         store.apply(&effects);
     };
@@ -54,7 +55,7 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
         written.push((day, kind));
         let log = Command::One(Operation::Log(NewEntry {
             shard: ShardRef::Object { object: shard(&namespace, day), key: *namespace.key() },
-            terms: [Some(kind.into()), Some("act".into()), None, None, None, None],
+            indexed: [Some(kind.into()), Some("act".into()), None, None, None, None],
             fields: Bytes::from(format!(r#""type":"{kind}","action":"act","details":{{}}"#)),
         }));
         // Give each pair of entries the same timestamp, so that paging has to handle ties.

@@ -5,7 +5,7 @@ use serde_bytes::ByteArray;
 use tallykeep_machine::Clock;
 use tallykeep_machine::cluster::{quota, token};
 use tallykeep_machine::limits::policy;
-use tallykeep_machine::{Batch, GroupOutcome, Machine, Table, View, keys, next_tick_ms};
+use tallykeep_machine::{Batch, GroupOutcome, Machine, SteadyMs, Table, View, keys, next_tick_ms};
 use tallykeep_memory::Memory;
 use tallykeep_primitives::codec;
 
@@ -80,7 +80,7 @@ impl Replica {
 
     fn apply(&mut self, batch: &Batch) -> Vec<GroupOutcome> {
         let before = self.machine.steady_ms();
-        next_tick_ms(&self.store, u64::MAX).expect("the alarms can be read");
+        next_tick_ms(&self.store, SteadyMs::new(u64::MAX)).expect("the alarms can be read");
         let applied = self.machine.apply(&self.store, batch);
         let (outcomes, effects) = applied.expect("no batch causes a storage error");
         self.store.apply(&effects);
@@ -115,4 +115,4 @@ impl Replica {
 
 /// The state machine's global fields in the order in which they are encoded, without the final
 /// state hash.
-type Registers = (u64, Clock, u32, u64, u64, Vec<u8>, Option<(u64, i64)>, (u64, bool));
+type Registers = (SteadyMs, Clock, u32, u64, u64, Vec<u8>, Option<(u64, i64)>, (u64, bool));

@@ -91,7 +91,7 @@ const ALTERATIONS: &[Alteration] = &[
     Alteration {
         name: "an-entry-hidden-from-queries",
         alter: |log| {
-            log.entries[17] = EntryRecord { terms: [None; 6], ..log.entry(17) }.encode();
+            log.entries[17] = EntryRecord { indexed: [None; 6], ..log.entry(17) }.encode();
             log.store()
         },
         detection: Detection::AtStartup("indexed under other values"),
@@ -103,7 +103,7 @@ const ALTERATIONS: &[Alteration] = &[
             let (id, at_ms) = (String::from_utf8_lossy(entry_id(entry.body)), entry.at_ms);
             let body = redacted_text(&id, at_ms, 0, &payload_hash(&entry.salt, entry.body));
             log.entries[17] =
-                EntryRecord::new(at_ms, entry.terms, NO_SALT, body.as_bytes()).encode();
+                EntryRecord::new(at_ms, entry.indexed, NO_SALT, body.as_bytes()).encode();
             log.store()
         },
         detection: Detection::AtStartup("the ledger has no event for it"),
@@ -313,7 +313,8 @@ impl Log {
     fn rewrite(&mut self, at: usize) {
         let entry = self.entry(at);
         let body = std::str::from_utf8(entry.body).unwrap().replace("100", "900");
-        let new = EntryRecord::new(entry.at_ms, entry.terms, entry.salt, body.as_bytes()).encode();
+        let new =
+            EntryRecord::new(entry.at_ms, entry.indexed, entry.salt, body.as_bytes()).encode();
         self.entries[at] = new;
     }
 

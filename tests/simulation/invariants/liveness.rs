@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
+use tallykeep_machine::SteadyMs;
 use tallykeep_query::{Filter, Order, Walk};
 
 use crate::clients::{read_count, send_request};
@@ -25,7 +26,7 @@ pub const OBSERVER: u64 = 0;
 pub struct FinalState {
     pub counts: Vec<u64>,
     /// One pair for each node: its stored reservations, and its state machine's monotonic time in ms.
-    pub reserved: Vec<(StoredReservations, u64)>,
+    pub reserved: Vec<(StoredReservations, SteadyMs)>,
     /// One pair for each node: its id, and the audit entries that it stores.
     pub entries: Vec<(u64, Vec<Bytes>)>,
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use tallykeep_machine::limits::limiter::Cell;
 use tallykeep_machine::limits::reservation::ReservationRecord;
-use tallykeep_machine::{ReservationState, Table, View, keys, read};
+use tallykeep_machine::{ReservationState, SteadyMs, Table, View, keys, read};
 use tallykeep_primitives::codec;
 
 use crate::customers;
@@ -52,7 +52,11 @@ impl StoredReservations {
 
 /// # Errors
 /// If a cost was lost or counted twice, or a reservation never expires.
-pub fn check(history: &History, stored: &StoredReservations, now_ms: u64) -> Result<(), String> {
+pub fn check(
+    history: &History,
+    stored: &StoredReservations,
+    steady_ms: SteadyMs,
+) -> Result<(), String> {
     for call in &history.calls {
         let (Request::Commit { id }, Response::Committed) = (&call.request, &call.response) else {
             continue;
@@ -71,9 +75,9 @@ pub fn check(history: &History, stored: &StoredReservations, now_ms: u64) -> Res
         let key =
             workload::reservation_key(record).ok_or("found a reservation that no client made")?;
         expected[key] += match record.state {
-            ReservationState::Active if record.expires_ms + LATE_MS < now_ms => {
+            ReservationState::Active if record.expires_ms + LATE_MS < steady_ms => {
                 return Err(format!(
-                    "{id:?} expired at {}, but is still active at {now_ms}",
+                    "{id:?} expired at {}, but is still active at {steady_ms}",
                     record.expires_ms
                 ));
             }

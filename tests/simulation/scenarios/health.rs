@@ -144,7 +144,7 @@ fn status_polling_during_short_partition_does_not_cause_quorum_loss() {
             let node = node.clone();
             dashboards.spawn(async move {
                 loop {
-                    node.cluster_report().await;
+                    node.cluster_status().await;
                     sleep(POLL_INTERVAL / 4).await;
                 }
             });
@@ -307,7 +307,7 @@ pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duratio
     // Failover must be fast even if the nodes have outdated information about each other. To set that up, make every
     // node fetch its peers' statuses, and then write one more entry.
     for host in &*cluster.hosts {
-        host.process().expect("the node is running").node.cluster_report().await;
+        host.process().expect("the node is running").node.cluster_status().await;
     }
     let proposer = leader.process().expect("the node is running").proposer.clone();
     proposer.check(None, workload::count_check(0)).await.expect("the cluster is healthy");
@@ -381,7 +381,7 @@ fn retried_membership_change_is_acknowledged_only_when_complete() {
         let promote = |instead_of| {
             leader.node.change_membership(Change::Promote { id, instead_of, force: false })
         };
-        let index = async || leader.node.cluster_report().await.membership.index;
+        let index = async || leader.node.cluster_status().await.membership.index;
         // The first attempt is cancelled between its two log entries.
         tokio::select! {
             biased;

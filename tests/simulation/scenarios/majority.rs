@@ -164,8 +164,8 @@ fn assert_leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
         cluster.assert_serves(&[leader], both).await;
         assert!(write(one).await && write(other).await);
         assert_eq!((ready(one), ready(other)), (Ok(()), Ok(())));
-        let view = one.process().expect("the node is running").node.cluster_report().await;
-        assert_ne!(view.leader, Some(leader.id));
+        let status = one.process().expect("the node is running").node.cluster_status().await;
+        assert_ne!(status.leader, Some(leader.id));
         cluster.heal().await;
     });
 }

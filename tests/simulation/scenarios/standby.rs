@@ -66,7 +66,7 @@ impl Cluster {
     /// Returns the standby's status, as a follower reports it.
     async fn standby_status(&self) -> Node {
         let follower = self.followers().next().and_then(Host::process).expect("a follower runs");
-        follower.node.cluster_report().await.nodes.pop().expect("the standby has the highest id")
+        follower.node.cluster_status().await.nodes.pop().expect("the standby has the highest id")
     }
 
     /// Waits until the standby lacks nothing, and asserts that it responds all the while.

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use tallykeep_api_types::Severity::{self, Critical, Warning};
-use tallykeep_api_types::{Cluster, Disk, FindingKind, Member, Node, Role, View};
+use tallykeep_api_types::{Cluster, ClusterStatus, Disk, FindingKind, Member, Node, Role};
 use tallykeep_primitives::duration::format_ms;
 use tallykeep_tls::TlsRejection;
 
@@ -31,7 +31,7 @@ pub(super) struct Context {
 
 /// Builds the status report, including all health findings, from the nodes' responses to the status requests.
 pub(super) fn diagnose(probes: &[Probe], context: Context) -> Report {
-    let listed = probe::newest_view(probes).map_or(&[][..], |(_, view)| &view.nodes);
+    let listed = probe::newest_status(probes).map_or(&[][..], |(_, status)| &status.nodes);
     let members: Vec<_> =
         listed.iter().map(|node| MemberState::from_probes(&node.member, probes)).collect();
     let is_stranger =
@@ -101,8 +101,8 @@ impl<'a> MemberState<'a> {
     fn from_probes(member: &'a Member, probes: &'a [Probe]) -> Self {
         let own = probes.iter().filter(|probe| probe.is_for_member(member));
         let probe = own.min_by_key(|probe| probe.cluster.is_err());
-        let views = probe.into_iter().chain(probes).filter_map(Probe::cluster_view);
-        let mut statuses = views.filter_map(|view| find_node(view, member.id));
+        let clusters = probe.into_iter().chain(probes).filter_map(Probe::cluster_status);
+        let mut statuses = clusters.filter_map(|status| find_node(status, member.id));
         let lag_ms = statuses.clone().filter_map(|node| node.lag_ms).max();
         // SINCE_0_4: A node of 0.3.0 reports only its own release, and not in its list of nodes.
         let own_release = probe.and_then(Probe::release);
@@ -137,7 +137,8 @@ impl<'a> MemberState<'a> {
     fn cannot_reach(&self, other: &Self) -> bool {
         let id = other.member.id;
         if let Some(cluster) = self.cluster() {
-            return find_node(&cluster.view, id).is_some_and(|node| node.role == Role::Unreachable);
+            return find_node(&cluster.status, id)
+                .is_some_and(|node| node.role == Role::Unreachable);
         }
         // `reaches` never lists non-voters, so their absence means nothing.
         let is_expected = id != self.member.id && other.member.voter && other.is_ready();
@@ -150,7 +151,7 @@ impl<'a> MemberState<'a> {
             endpoint: self.probe.map_or(&self.member.http, |probe| &probe.endpoint).clone(),
             id: Some(self.member.id),
             role: Some(self.status.map_or(Role::Unreachable, |status| status.role)),
-            term: self.cluster().map(|cluster| cluster.view.term),
+            term: self.cluster().map(|cluster| cluster.status.term),
             applied: self.status.and_then(|status| status.applied),
             disk: self.status.and_then(|status| status.disk),
             ready: Some(self.is_ready()),
@@ -160,17 +161,17 @@ impl<'a> MemberState<'a> {
     }
 }
 
-fn find_node(view: &View, id: u64) -> Option<&Node> {
-    view.nodes.iter().find(|node| node.member.id == id)
+fn find_node(status: &ClusterStatus, id: u64) -> Option<&Node> {
+    status.nodes.iter().find(|node| node.member.id == id)
 }
 
 fn non_member_row(probe: &Probe) -> Row {
     Row {
         endpoint: probe.endpoint.clone(),
-        id: probe.cluster_view().map(|view| view.id),
+        id: probe.cluster_status().map(|status| status.id),
         role: matches!(probe.cluster, Err(Failure::NoResponse(_))).then_some(Role::Unreachable),
-        term: probe.cluster_view().map(|view| view.term),
-        applied: probe.cluster_view().map(|view| view.state_hash.applied),
+        term: probe.cluster_status().map(|status| status.term),
+        applied: probe.cluster_status().map(|status| status.state_hash.applied),
         disk: None,
         release: probe.release().map(str::to_owned),
         lag_ms: None,
@@ -226,13 +227,13 @@ impl Findings {
 
 /// Adds the findings that the members have reported.
 fn add_member_findings(findings: &mut Findings, members: &[MemberState<'_>]) {
-    let views: Vec<_> = members.iter().filter_map(MemberState::cluster).collect();
+    let clusters: Vec<_> = members.iter().filter_map(MemberState::cluster).collect();
     // `check_availability` reports these kinds more precisely: it uses /readyz, and distinguishes a down node from a
     // broken link.
     let replaced = [FindingKind::NotReady.code(), FindingKind::PeerUnreachable.code()];
-    for cluster in &views {
+    for cluster in &clusters {
         // A peer's finding about a node counts only if that node has not responded itself.
-        let counts = |id| id == cluster.view.id || views.iter().all(|it| it.view.id != id);
+        let counts = |id| id == cluster.status.id || clusters.iter().all(|it| it.status.id != id);
         for finding in &cluster.findings {
             if finding.node.is_none_or(counts) && !replaced.contains(&finding.kind.as_str()) {
                 let about = finding.node.map_or(Subject::Cluster, Subject::Node);

@@ -107,7 +107,7 @@ pub(crate) async fn print_settings_warnings(client: &Client) {
     {
         for finding in &cluster.findings {
             if finding.kind == FindingKind::SettingsDiffer.code() {
-                errln!("warning: node {}: {}", cluster.view.id, sanitize(&finding.message));
+                errln!("warning: node {}: {}", cluster.status.id, sanitize(&finding.message));
             }
         }
     }

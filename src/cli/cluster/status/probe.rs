@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use reqwest::Url;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use tallykeep_api_types::{Clock, Cluster, FindingKind, Member, Role, View};
+use tallykeep_api_types::{Clock, Cluster, ClusterStatus, FindingKind, Member, Role};
 use tallykeep_client::{Client, ConnectionString, ErrorKind, Request};
 use tallykeep_primitives::error::Code;
 use tallykeep_tls::TlsRejection;
@@ -64,15 +64,15 @@ impl Probe {
         self.cluster.as_ref().ok().map(|cluster| cluster.release.as_str())
     }
 
-    pub(super) fn cluster_view(&self) -> Option<&View> {
-        self.cluster.as_ref().ok().map(|cluster| &cluster.view)
+    pub(super) fn cluster_status(&self) -> Option<&ClusterStatus> {
+        self.cluster.as_ref().ok().map(|cluster| &cluster.status)
     }
 
     /// Returns true if this probe is of `member`: either that member responded, or no node responded and the endpoint
     /// is the member's address.
     pub(super) fn is_for_member(&self, member: &Member) -> bool {
         let address = self.endpoint.split_once("://").map(|(_, address)| address);
-        match self.cluster_view().map(|view| view.id).or(self.discovered) {
+        match self.cluster_status().map(|status| status.id).or(self.discovered) {
             Some(id) => id == member.id,
             None => address == Some(&member.http),
         }
@@ -146,14 +146,15 @@ async fn probe_node(endpoint: &str, node: Client) -> Probe {
 
 /// Returns the probe with the newest member list, and the cluster status in that probe. Prefers the leader's probe in a
 /// tie.
-pub(super) fn newest_view(probes: &[Probe]) -> Option<(&Probe, &View)> {
-    let views = probes.iter().filter_map(|probe| Some((probe, probe.cluster_view()?)));
-    views.max_by_key(|(probe, view)| {
-        let leads = view.nodes.iter().any(|it| it.member.id == view.id && it.role == Role::Leader);
+pub(super) fn newest_status(probes: &[Probe]) -> Option<(&Probe, &ClusterStatus)> {
+    let statuses = probes.iter().filter_map(|probe| Some((probe, probe.cluster_status()?)));
+    statuses.max_by_key(|(probe, status)| {
+        let leads =
+            status.nodes.iter().any(|it| it.member.id == status.id && it.role == Role::Leader);
         // A node that took over has the newer list, which does not count once an operator has overruled it.
         let mut findings = probe.cluster.iter().flat_map(|cluster| &cluster.findings);
         let overrules = findings.any(|it| it.kind == FindingKind::TakeoverOverruled.code());
-        (overrules, view.membership.term, view.membership.index, view.term, leads)
+        (overrules, status.membership.term, status.membership.index, status.term, leads)
     })
 }
 
@@ -165,7 +166,7 @@ pub(super) async fn query_other_members(
     connection: &ConnectionString,
     probes: &[Probe],
 ) -> Result<Vec<Probe>, Error> {
-    let Some((source, view)) = newest_view(probes) else { return Ok(Vec::new()) };
+    let Some((source, status)) = newest_status(probes) else { return Ok(Vec::new()) };
     let scheme = if source.endpoint.starts_with("https:") { "https" } else { "http" };
     // The endpoint may be the near end of a tunnel, which the members' addresses would bypass.
     let exposes_token = scheme == "http" && connection.token.is_some();
@@ -177,7 +178,7 @@ pub(super) async fn query_other_members(
                 let only = ConnectionString { endpoints: vec![url.into()], ..connection.clone() };
                 let client = build_client(only, STATUS_TIMEOUT)?;
                 let probe = probe_node(&endpoint, client).await;
-                match probe.cluster_view().filter(|view| view.id != member.id) {
+                match probe.cluster_status().filter(|status| status.id != member.id) {
                     Some(other) => Failure::NoResponse(format!("node {} responds there", other.id)),
                     None => return Ok(Probe { discovered: Some(member.id), ..probe }),
                 }
@@ -188,7 +189,7 @@ pub(super) async fn query_other_members(
         let cluster = Err(failure);
         Ok(Probe { endpoint, discovered: Some(member.id), ready, cluster, clock: None })
     };
-    let members = view.nodes.iter().map(|node| &node.member);
+    let members = status.nodes.iter().map(|node| &node.member);
     let others = members.filter(|member| !probes.iter().any(|probe| probe.is_for_member(member)));
     join_all(others.map(ask)).await.into_iter().collect()
 }

@@ -49,7 +49,7 @@ fn cluster(probes: &mut [Probe], id: usize) -> &mut Cluster {
 
 /// Returns the status of node `id` in the view of node `observer`.
 fn node_seen_by(probes: &mut [Probe], id: usize, observer: usize) -> &mut Node {
-    &mut cluster(probes, observer).view.nodes[id - 1]
+    &mut cluster(probes, observer).status.nodes[id - 1]
 }
 
 fn fail(probe: &mut Probe, failure: Failure) {
@@ -78,7 +78,7 @@ fn refused() -> Failure {
 fn stop(probes: &mut [Probe], id: usize, failure: Failure) {
     fail(&mut probes[id - 1], failure);
     for cluster in probes.iter_mut().filter_map(|probe| probe.cluster.as_mut().ok()) {
-        cluster.view.nodes[id - 1].role = Role::Unreachable;
+        cluster.status.nodes[id - 1].role = Role::Unreachable;
     }
 }
 
@@ -269,9 +269,9 @@ fn status_explains_why_an_endpoint_could_not_be_queried() {
 fn status_uses_the_newest_member_list_when_nodes_report_different_lists() {
     let mut probes = healthy(5);
     for id in 1..=3 {
-        let view = &mut cluster(&mut probes, id).view;
-        view.nodes.truncate(3);
-        view.membership.index = 9;
+        let status = &mut cluster(&mut probes, id).status;
+        status.nodes.truncate(3);
+        status.membership.index = 9;
     }
     fail(&mut probes[4], refused());
     let lines = [

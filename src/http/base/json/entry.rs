@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use tallykeep_machine::{NewEntry, ShardRef, Terms};
+use tallykeep_machine::{IndexedFields, NewEntry, ShardRef};
 use tallykeep_primitives::altered::{Entry, EntryError, Source};
 use tallykeep_primitives::error::{Error, Result};
 
@@ -12,7 +12,7 @@ use crate::base::error;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     /// The values by which the entry is indexed.
-    pub terms: Terms,
+    pub indexed: IndexedFields,
     /// The fields of the entry's JSON object after `id` and `timestamp`, without braces:
     /// `"type":…,"action":…[,"userId":…][,"ip":…],"details":{…}[,"tenant":…][,"clientTime":…][,"clientId":…]`, then the
     /// client's other fields in their original order and, if anything was altered, `"altered":[…]`.
@@ -22,7 +22,7 @@ pub struct LogEntry {
 impl LogEntry {
     /// Converts this entry into the command that appends it to `shard`.
     pub(crate) fn into_command(self, shard: ShardRef) -> NewEntry {
-        NewEntry { shard, terms: self.terms, fields: self.members }
+        NewEntry { shard, indexed: self.indexed, fields: self.members }
     }
 }
 
@@ -40,7 +40,11 @@ impl TenantRule<'_> {
     ///
     /// # Errors
     /// `invalid_field`, `tenant_not_allowed`.
-    pub(super) fn index_terms(self, entry: &Entry<'_>, token_id: Option<&str>) -> Result<Terms> {
+    pub(super) fn indexed_fields(
+        self,
+        entry: &Entry<'_>,
+        token_id: Option<&str>,
+    ) -> Result<IndexedFields> {
         let tenant = match (self, &entry.tenant) {
             (Self::Any, Err(_)) => None,
             (_, Err(why)) => return Err(Error::invalid_field(format!("tenant: {why}"))),
@@ -73,7 +77,10 @@ pub(super) fn parse_entry(
     let source = Source::new(body);
     let own = if let TenantRule::Only(own) = tenants { Some(own) } else { None };
     let entry = Entry::parse(&source, own, token_id).map_err(invalid_entry)?;
-    Ok(LogEntry { terms: tenants.index_terms(&entry, token_id)?, members: entry.members.into() })
+    Ok(LogEntry {
+        indexed: tenants.indexed_fields(&entry, token_id)?,
+        members: entry.members.into(),
+    })
 }
 
 /// Converts the reason why an entry is invalid into an API error.
@@ -114,8 +121,8 @@ mod tests {
             members(body.as_bytes()),
             r#""type":"wix","action":"a\/b","userId":"","ip":"::1","details":{"n":9007199254740993,"t":"\n \u0007","f":1.0},"clientTime":17.50,"clientId":{"a":1},"z":[1,{"é":2}],"\u0061":null,"err":{"stack":"TypeError\n  at"}"#
         );
-        let terms = parse_log_body(body.as_bytes()).unwrap().terms;
-        assert_eq!(terms[..4], ["wix", "a/b", "", "::1"].map(|text| Some(text.into())));
+        let indexed = parse_log_body(body.as_bytes()).unwrap().indexed;
+        assert_eq!(indexed[..4], ["wix", "a/b", "", "::1"].map(|text| Some(text.into())));
     }
 
     #[test]
@@ -134,8 +141,8 @@ mod tests {
             r#"{"type":"t","action":"a","userId":null,"ip":null,"details":null}"#,
         ] {
             assert_eq!(members(body.as_bytes()), expected);
-            let terms = parse_log_body(body.as_bytes()).unwrap().terms;
-            assert_eq!(terms, [Some("t".into()), Some("a".into()), None, None, None, None]);
+            let indexed = parse_log_body(body.as_bytes()).unwrap().indexed;
+            assert_eq!(indexed, [Some("t".into()), Some("a".into()), None, None, None, None]);
         }
     }
 
@@ -248,7 +255,7 @@ mod tests {
                 serde_json::from_slice(&[b"{", &entry.members[..], b"}"].concat()).unwrap();
             let stored_form = format!("{short}...sha256:{sha256}");
             assert_eq!(members[name], stored_form);
-            assert!(entry.terms.contains(&Some(stored_form.as_str().into())));
+            assert!(entry.indexed.contains(&Some(stored_form.as_str().into())));
             let path = format!("/{name}");
             let cut =
                 serde_json::json!([{"path": path, "how": "cut", "bytes": 600, "sha256": sha256}]);
@@ -381,17 +388,17 @@ mod tests {
                 &br#"{"type":"t","action":"a","userId":"#[..], &user_id, br#","ip":"#, &ip,
                 br#","details":"#, &details, br#","more":"#, &more, b"}",
             ].concat();
-            let LogEntry { terms, members } = parse_log_body(&sent).unwrap();
+            let LogEntry { indexed, members } = parse_log_body(&sent).unwrap();
             prop_assert!(members.len() <= 9 * sent.len() / 4 + ALTERED_BYTES_MAX + 64);
             let object = [b"{", &members[..], b"}"].concat();
             let texts: Texts = serde_json::from_slice(&object).unwrap();
             let is_object = texts.details.get().starts_with('{');
             prop_assert!(is_object);
 
-            for (name, value, term, stored_form) in
-                [("userId", &user_id, &terms[2], texts.user_id), ("ip", &ip, &terms[3], texts.ip)]
+            for (name, value, indexed_form, stored_form) in
+                [("userId", &user_id, &indexed[2], texts.user_id), ("ip", &ip, &indexed[3], texts.ip)]
             {
-                prop_assert_eq!(stored_form.as_deref(), term.as_deref());
+                prop_assert_eq!(stored_form.as_deref(), indexed_form.as_deref());
                 let Some(stored_form) = stored_form else { continue };
                 // Query by the original value if it is a string or a number. Filters accept no
                 // other JSON types, so for those, query by the string that was stored.

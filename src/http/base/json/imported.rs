@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use tallykeep_machine::Terms;
+use tallykeep_machine::IndexedFields;
 use tallykeep_primitives::altered::{Entry, Source};
 use tallykeep_primitives::bounds::{ENTRY_ID_BYTES_MAX, TIME_MS_MAX};
 use tallykeep_primitives::error::{Error, Result};
@@ -15,7 +15,7 @@ pub struct ParsedImport {
     /// The entry's `timestamp`, in ms since the Unix epoch.
     pub at_ms: u64,
     /// The values by which the entry is indexed.
-    pub terms: Terms,
+    pub indexed: IndexedFields,
     /// The entry's JSON: `{"id":…,"timestamp":…,`, the other fields in their original order and, if anything was ever
     /// altered, `"altered":[…]`.
     pub body: Bytes,
@@ -42,8 +42,8 @@ pub fn parse_import(body: &[u8]) -> Result<ParsedImport> {
     let head = format!(r#"{{"id":"{id}","timestamp":{at_ms},"#);
     let body = [head.as_bytes(), &entry.members, b"}"].concat();
     // Only the importer vouches for the entry's `writtenBy`, so it must not be found among the entries of that token.
-    let terms = TenantRule::Any.index_terms(&entry, None)?;
-    Ok(ParsedImport { at_ms, terms, body: body.into() })
+    let indexed = TenantRule::Any.indexed_fields(&entry, None)?;
+    Ok(ParsedImport { at_ms, indexed, body: body.into() })
 }
 
 fn parse_id(value: &str) -> Option<String> {
@@ -80,7 +80,7 @@ mod tests {
         let entry = parse_import(spaced.as_bytes()).unwrap();
         assert_eq!(entry.body, r#"{"id":"a","timestamp":5,"ty\u0070e":"t","action":"a"}"#);
         assert_eq!(entry.at_ms, 5);
-        assert_eq!(entry.terms, [Some("t".into()), Some("a".into()), None, None, None, None]);
+        assert_eq!(entry.indexed, [Some("t".into()), Some("a".into()), None, None, None, None]);
     }
 
     #[test]

@@ -145,7 +145,7 @@ impl Mapping {
             Some(tenant) => parse_with(tenant),
             None => match parse(&mapped)? {
                 // Omitting the tenant from the index is not enough: importing the entry would index it.
-                own if own.terms[Field::Tenant as usize].is_some() => parse_with(quote("")),
+                own if own.indexed[Field::Tenant as usize].is_some() => parse_with(quote("")),
                 own => Ok(own),
             },
         }
@@ -292,7 +292,7 @@ mod tests {
         assert!(!mapped("tenant=/tenant", event).contains("tenant#2"));
         let entry =
             parse("tenant=/none").unwrap().map_event(event.as_bytes(), TenantRule::Any, None);
-        assert_eq!(entry.unwrap().terms[Field::Tenant as usize], None);
+        assert_eq!(entry.unwrap().indexed[Field::Tenant as usize], None);
         assert!(mapped("tenant=/none", event).contains(r#""tenant":"","tenant#2":"rival""#));
         assert!(!mapped("tenant=/none", r#"{"type":"t","action":"a"}"#).contains("tenant"));
         let twice = r#"{"type":"t","action":"a","tenant":null,"tenant":"rival"}"#;

@@ -79,9 +79,9 @@ fn parse_cursor(cursor: &str, dry_run: bool) -> Result<DryRunCursor> {
 
 /// Assigns an entry to the daily shard for its timestamp.
 fn assign_shard(namespace: &Namespace, entry: json::ParsedImport) -> ImportedEntry {
-    let json::ParsedImport { at_ms, terms, body } = entry;
+    let json::ParsedImport { at_ms, indexed, body } = entry;
     let (object, day) = daily_shard(namespace, at_ms);
-    ImportedEntry { object, day, at_ms, terms, body }
+    ImportedEntry { object, day, at_ms, indexed, body }
 }
 
 async fn propose_import(api: &Api, import: Import) -> Result<Vec<ImportStatus>> {

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 
 use tallykeep_api_types::{Bindings, Object, ObjectDetails, Objects, Row};
 use tallykeep_machine::cluster::quota;
-use tallykeep_machine::{NamespaceId, Quota, Settings, View as StateView};
+use tallykeep_machine::{NamespaceId, Quota, Settings, View};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::objects::{self, Cursor, ObjectContents, ObjectPage, ObjectSummary, Sizes};
@@ -23,7 +23,7 @@ use crate::routing::target::Target;
 
 /// `GET /admin/bindings`: lists the bindings, with their storage use and quotas.
 pub(crate) async fn list_bindings(State(api): ApiState) -> HttpResult {
-    let read = |view: &dyn StateView| Ok((quota::load_sizes(view)?, Settings::load(view)?.quotas));
+    let read = |view: &dyn View| Ok((quota::load_sizes(view)?, Settings::load(view)?.quotas));
     let (usage, quotas) = api.cluster.read(read).await?;
     let views = api.bindings.iter().map(|binding| {
         let namespace = binding.namespace.id();

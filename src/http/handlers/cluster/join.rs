@@ -116,7 +116,7 @@ pub(crate) async fn promote(State(api): ApiState, headers: HeaderMap, body: Payl
     }
     let mut changed =
         api.cluster.change_membership(Change::Add { id, http, peer, standby }).await?;
-    check_links(&api.cluster.cluster_report().await.nodes, id, replaces)?;
+    check_links(&api.cluster.cluster_status().await.nodes, id, replaces)?;
     if !standby {
         let promote = Change::Promote { id, instead_of: replaces, force: false };
         changed = api.cluster.change_membership(promote).await?;

@@ -33,15 +33,15 @@ use tallykeep_primitives::limit::{Algorithm, Limit};
 use self::rule::RuleDecision;
 use super::billing::{self, Account, LoadedAccount, MeteredClaim};
 use super::reservation::ReservedCounts;
-use crate::Transaction;
 use crate::cluster::clock::Clock;
 use crate::cluster::quota::KEY_BYTES;
 use crate::command::{Check, CheckLimits, Refund, RefundScope, Reset};
 use crate::error::ApplyResult;
-use crate::keys::{self, Alarm, split_cell};
+use crate::keys::{self, SteadyAlarm, split_cell};
 use crate::object::{LimiterSize, ObjectRecord, ObjectRef, ObjectState};
 use crate::outcome::{Outcome, Rejection, TickStats};
 use crate::table::{Table, View, corrupt, read};
+use crate::{SteadyMs, Transaction};
 
 pub(crate) use check::{Checked, charge_denied, check, peek, peek_after_denial, reserve_with_rule};
 pub use concurrency::Concurrency;
@@ -137,7 +137,7 @@ pub struct LimitClaim {
 pub struct Cell {
     /// When a tick next inspects the cell for expired counters, in ms of steady time. Never later than the end of the
     /// last counter.
-    pub alarm_ms: u64,
+    pub alarm_ms: SteadyMs,
     /// [`Clock::offset_ms`] when the counters were written.
     pub offset_ms: i64,
     /// The counters of the identifier's limits.
@@ -157,8 +157,8 @@ impl Cell {
     }
 
     /// Returns the steady time at which the last counter expires, in ms.
-    fn ends_ms(&self) -> Option<u64> {
-        Some(self.counters.ends_ms()?.saturating_sub_signed(self.offset_ms))
+    fn ends_ms(&self) -> Option<SteadyMs> {
+        Some(SteadyMs::from_unix_ms(self.counters.ends_ms()?, self.offset_ms))
     }
 
     /// Returns the cell's size in bytes, as counted by its object's quota: see [`crate::cluster::quota`].
@@ -277,7 +277,7 @@ struct LoadedCell<'a> {
 #[derive(Clone, Copy)]
 struct StoredCell {
     /// The time of the cell's alarm, in ms of steady time.
-    alarm_ms: u64,
+    alarm_ms: SteadyMs,
     /// The cell's part of its object's size.
     bytes: u64,
 }
@@ -322,7 +322,8 @@ impl<'a> LoadedCell<'a> {
         let Self { object, identifier, key, stored, cell } = self;
         if cell.counters.0.is_empty() {
             if let Some(StoredCell { alarm_ms, bytes }) = stored {
-                tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Window, alarm_ms, &key));
+                tx.rows
+                    .delete(Table::Alarm, keys::steady_alarm(SteadyAlarm::Window, alarm_ms, &key));
                 shrink_object(tx, &key, bytes, None)?;
                 tx.rows.delete(Table::Cell, key);
             }
@@ -344,7 +345,7 @@ impl<'a> LoadedCell<'a> {
 
 /// Stores a cell that has counters, and schedules its expiry. `alarm_ms` is the time for which its expiry was scheduled
 /// so far, if any.
-fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<u64>) {
+fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<SteadyMs>) {
     cell.offset_ms = tx.clock().offset_ms;
     // Ticks do not scan for alarms in the past.
     let ends_ms = cell.ends_ms().unwrap_or_default().max(tx.steady_ms().saturating_add(1));
@@ -353,9 +354,14 @@ fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Opti
         Some(alarm_ms) if alarm_ms <= ends_ms => alarm_ms,
         _ => {
             if let Some(alarm_ms) = alarm_ms {
-                tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Window, alarm_ms, &key));
+                tx.rows
+                    .delete(Table::Alarm, keys::steady_alarm(SteadyAlarm::Window, alarm_ms, &key));
             }
-            tx.rows.put(Table::Alarm, keys::alarm(Alarm::Window, ends_ms, &key), Vec::new());
+            tx.rows.put(
+                Table::Alarm,
+                keys::steady_alarm(SteadyAlarm::Window, ends_ms, &key),
+                Vec::new(),
+            );
             ends_ms
         }
     };
@@ -498,8 +504,9 @@ pub(crate) fn expire_cells(
     max: usize,
     stats: &mut TickStats,
 ) -> io::Result<()> {
-    let now_ms = tx.steady_ms();
-    let (from, to) = keys::alarm_range_from(Alarm::Window, &tx.registers.window_cursor, now_ms);
+    let steady_ms = tx.steady_ms();
+    let (from, to) =
+        keys::alarm_range_from(SteadyAlarm::Window, &tx.registers.window_cursor, steady_ms);
     let due = tx.rows.scan(Table::Alarm, &from, &to, max)?;
     for (alarm, _) in &due {
         let (_, key) = keys::split_alarm(alarm).ok_or_else(|| corrupt("invalid alarm key"))?;
@@ -511,12 +518,16 @@ pub(crate) fn expire_cells(
         let mut cell = before;
         cell.correct_times(tx.clock());
         // Time that was skipped since the cell was written does not count: the clock may be set back.
-        cell.counters.remove_expired(now_ms.saturating_add_signed(cell.offset_ms));
+        cell.counters.remove_expired(steady_ms.to_unix_ms(cell.offset_ms));
         match cell.ends_ms() {
             Some(ends_ms) => {
                 // The cell was used again since. Its next alarm is at the end of its last counter.
                 shrink_object(tx, key, bytes, Some(cell.quota_bytes(identifier)))?;
-                tx.rows.put(Table::Alarm, keys::alarm(Alarm::Window, ends_ms, key), Vec::new());
+                tx.rows.put(
+                    Table::Alarm,
+                    keys::steady_alarm(SteadyAlarm::Window, ends_ms, key),
+                    Vec::new(),
+                );
                 cell.alarm_ms = ends_ms;
                 tx.rows.write(Table::Cell, key.to_vec(), &cell);
             }

@@ -7,14 +7,14 @@ use tallykeep_primitives::codec;
 use tallykeep_primitives::limit::OnExpiry;
 
 use super::{ReservationRecord, ReservationsRecord};
-use crate::Transaction;
 use crate::error::catch_rejection;
 use crate::format::{
     EXPIRED_RESERVATIONS_MAX, LATE_USAGE_MS_MAX, RESERVATION_KEPT_MS, RESERVATION_LATE_MS,
 };
-use crate::keys::{self, Alarm};
+use crate::keys::{self, Alarm, SteadyAlarm};
 use crate::outcome::{ReservationState, TickStats};
 use crate::table::{Table, View, corrupt, read};
+use crate::{SteadyMs, Transaction};
 
 /// Expires a reservation: refunds what it has counted, unless it is charged on expiry. The caller writes its row.
 pub(super) fn expire(
@@ -130,12 +130,12 @@ pub(super) fn schedule_removal(
     id: &[u8; 16],
     record: &mut ReservationRecord,
 ) {
-    let now_ms = tx.steady_ms();
-    let expires_ms = keys::id_time_ms(id);
-    let removed_ms = now_ms.saturating_add(RESERVATION_KEPT_MS);
+    let steady_ms = tx.steady_ms();
+    let expires_ms = keys::initial_expiry_ms(id);
+    let removed_ms = steady_ms.saturating_add(RESERVATION_KEPT_MS);
     // Nearly all reservations are removed slightly later, in id order. Writing and deleting an alarm row would cost as
     // much as the reservation itself.
-    let is_near = expires_ms <= removed_ms && now_ms <= expires_ms + RESERVATION_LATE_MS;
+    let is_near = expires_ms <= removed_ms && steady_ms <= expires_ms + RESERVATION_LATE_MS;
     if record.alarm_ms.is_some() || !is_near {
         set_alarm(tx, id, record, removed_ms);
     }
@@ -145,16 +145,16 @@ pub(super) fn set_alarm(
     tx: &mut Transaction,
     id: &[u8; 16],
     record: &mut ReservationRecord,
-    at_ms: u64,
+    at_ms: SteadyMs,
 ) {
     delete_alarm(tx, id, record);
     record.alarm_ms = Some(at_ms);
-    tx.rows.put(Table::Alarm, keys::alarm(Alarm::Reservation, at_ms, id), Vec::new());
+    tx.rows.put(Table::Alarm, keys::steady_alarm(SteadyAlarm::Reservation, at_ms, id), Vec::new());
 }
 
 fn delete_alarm(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) {
     if let Some(alarm_ms) = record.alarm_ms.take() {
-        tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Reservation, alarm_ms, id));
+        tx.rows.delete(Table::Alarm, keys::steady_alarm(SteadyAlarm::Reservation, alarm_ms, id));
     }
 }
 
@@ -207,14 +207,14 @@ pub(crate) fn expire_due(
 fn run_due_alarms(
     tx: &mut Transaction,
     budget: &mut usize,
-    from_ms: u64,
+    from_ms: SteadyMs,
     stats: &mut TickStats,
-) -> io::Result<u64> {
+) -> io::Result<SteadyMs> {
     if *budget == 0 {
         return Ok(from_ms);
     }
-    let now_ms = tx.steady_ms();
-    let (from, to) = keys::alarm_range(Alarm::Reservation, from_ms, now_ms);
+    let steady_ms = tx.steady_ms();
+    let (from, to) = keys::steady_alarm_range(SteadyAlarm::Reservation, from_ms, steady_ms);
     for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, *budget)? {
         let (alarm_ms, id) = parse_alarm(&alarm)?;
         let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, &id)?;
@@ -225,11 +225,11 @@ fn run_due_alarms(
         };
         *budget = budget.saturating_sub(identifiers);
         if *budget == 0 {
-            return Ok(alarm_ms);
+            return Ok(SteadyMs::new(alarm_ms));
         }
     }
     // New alarms are always set for a later time.
-    Ok(now_ms.saturating_add(1))
+    Ok(steady_ms.saturating_add(1))
 }
 
 /// Maximum number of reservation rows that a tick reads at once, because rows can be large.
@@ -314,12 +314,12 @@ fn remove(tx: &mut Transaction, id: &[u8; 16], mut record: ReservationRecord) ->
 pub(crate) fn next_scan_due_ms(
     view: &dyn View,
     totals: &ReservationsRecord,
-    until_ms: u64,
-) -> io::Result<Option<u64>> {
-    let next = |from: &[u8; 16], after_ms: u64| -> io::Result<Option<u64>> {
+    until_ms: SteadyMs,
+) -> io::Result<Option<SteadyMs>> {
+    let next = |from: &[u8; 16], after_ms: u64| -> io::Result<Option<SteadyMs>> {
         let to = keys::min_id_at(until_ms.saturating_sub(after_ms).saturating_add(1));
         let next = view.scan(Table::Reservation, from, &to, 1)?;
-        Ok(next.first().map(|(id, _)| keys::id_time_ms(id).saturating_add(after_ms)))
+        Ok(next.first().map(|(id, _)| keys::initial_expiry_ms(id).saturating_add(after_ms)))
     };
     let expiry_ms = next(&totals.from_id, 0)?;
     let removal_ms = next(&totals.removed_id, REMOVED_AFTER_MS)?;

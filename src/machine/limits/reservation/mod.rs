@@ -41,7 +41,7 @@ use crate::object::{NamespaceId, ObjectId, ObjectRef};
 use crate::outcome::{Decision, NewReservation, Outcome, Rejection, Reservation, ReservationState};
 use crate::records::OPEN_RESERVATIONS;
 use crate::table::{Overlay, Table, View, corrupt, read};
-use crate::{SINCE_0_4, Transaction, keys};
+use crate::{SINCE_0_4, SteadyMs, Transaction, keys};
 
 pub(crate) use expiry::{expire_due, next_deadline_ms, next_scan_due_ms, remove_abandoned};
 pub(crate) use settlement::settle;
@@ -60,11 +60,11 @@ pub struct ReservationRecord {
     /// The reservation's current state.
     pub state: ReservationState,
     /// When the reservation expires, in ms of steady time.
-    pub expires_ms: u64,
+    pub expires_ms: SteadyMs,
     /// When a tick must next process the reservation, in ms of steady time. While the reservation is active, this is at
     /// or before its expiry. Afterwards it is the time of its removal. `None` if ticks find the reservation by
     /// the expiry time in its id, or by its deadline.
-    pub alarm_ms: Option<u64>,
+    pub alarm_ms: Option<SteadyMs>,
     /// If the reservation has expired and is kept for a late commit: when it is removed, in ms since the Unix epoch.
     pub deadline_ms: Option<u64>,
     /// What the reservation has counted; `None` once it is settled.
@@ -123,7 +123,7 @@ pub struct ReservationsRecord {
     #[serde(with = "serde_bytes")]
     pub removed_id: [u8; 16],
     /// Lower bound for the times of the reservations' alarm rows, in ms of steady time.
-    pub from_ms: u64,
+    pub from_ms: SteadyMs,
     /// Lower bound for the deadlines of late commits, in ms since the Unix epoch.
     pub deadlines_from_ms: u64,
 }
@@ -169,9 +169,9 @@ pub(crate) fn check_all(tx: &mut Transaction, all: &CheckAll) -> ApplyResult<Out
 
 /// Returns when a reservation expires whose ttl starts now, in ms of steady time. The time is rounded up, so that few
 /// reservations expire at different times: see `limiter/concurrency.rs`.
-fn compute_expiry_ms(tx: &Transaction, ttl_ms: u64) -> u64 {
-    let now_ms = tx.steady_ms();
-    KeyUsage::round_expiry(now_ms, now_ms.saturating_add(ttl_ms.max(1)))
+fn compute_expiry_ms(tx: &Transaction, ttl_ms: u64) -> SteadyMs {
+    let steady_ms = tx.steady_ms();
+    KeyUsage::round_expiry(steady_ms, steady_ms.saturating_add(ttl_ms.max(1)))
 }
 
 /// Stores a reservation for one or more `checks` that were allowed. `claims` has one element for each check.
@@ -286,11 +286,11 @@ pub(crate) fn replay_outcome(tx: &Transaction, mut outcome: Outcome) -> ApplyRes
 }
 
 impl ReservationRecord {
-    /// Returns the reservation's status at the steady time `now_ms`.
-    pub fn status(&self, now_ms: u64, clock: &Clock) -> Reservation {
+    /// Returns the reservation's status at `steady_ms`.
+    pub fn status(&self, steady_ms: SteadyMs, clock: &Clock) -> Reservation {
         let state = match &self.state {
             // A tick may be late.
-            ReservationState::Active if self.expires_ms <= now_ms => ReservationState::Expired,
+            ReservationState::Active if self.expires_ms <= steady_ms => ReservationState::Expired,
             state => state.clone(),
         };
         Reservation { state, expires_ms: clock.to_unix_ms(self.expires_ms) }
@@ -299,7 +299,7 @@ impl ReservationRecord {
     /// Returns true if the cluster's clock has jumped past the reservation's expiry. Other requests may then have taken
     /// the reservation's capacity in a concurrency limit.
     fn is_past_expiry(&self, tx: &Transaction) -> bool {
-        let ends_ms = |open: &Unsettled| self.expires_ms.saturating_add_signed(open.offset_ms);
+        let ends_ms = |open: &Unsettled| self.expires_ms.to_unix_ms(open.offset_ms);
         self.open.as_ref().is_some_and(|open| ends_ms(open) <= tx.now_ms())
     }
 

@@ -23,11 +23,11 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outco
     let Settle { namespace, object, id, settlement, author } = settle;
     let mut record =
         find(&tx.rows, *namespace, *object, id)?.ok_or(Rejection::UnknownReservation)?;
-    let now_ms = tx.steady_ms();
+    let steady_ms = tx.steady_ms();
 
     // A reservation that is due expires first, as if a tick had just run.
     let is_extension = matches!(settlement, Settlement::Extend { .. } | Settlement::Confirm);
-    let is_due = record.expires_ms <= now_ms || (is_extension && record.is_past_expiry(tx));
+    let is_due = record.expires_ms <= steady_ms || (is_extension && record.is_past_expiry(tx));
     if record.state == ReservationState::Active && is_due {
         expire(tx, id, &mut record)?;
         tx.rows.write(Table::Reservation, id.to_vec(), &record);
@@ -44,7 +44,7 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outco
         if !settlement.was_applied_to(&record.state) {
             return Err(Rejection::ReservationSettled.into());
         }
-        return Ok(Outcome::Settled(record.status(now_ms, tx.clock())));
+        return Ok(Outcome::Settled(record.status(steady_ms, tx.clock())));
     };
 
     let steps = open.parts.len();
@@ -77,14 +77,14 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outco
             tx.run_atomically(steps, |tx| open.extend(tx, until_ms))?;
             record.expires_ms = expires_ms;
             // The alarm is moved here only if it is too late. An early alarm is moved by its tick, which is cheaper.
-            let next_visit_ms = record.alarm_ms.unwrap_or(keys::id_time_ms(id));
+            let next_visit_ms = record.alarm_ms.unwrap_or(keys::initial_expiry_ms(id));
             if expires_ms < next_visit_ms {
                 set_alarm(tx, id, &mut record, expires_ms);
             }
         }
     }
     tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    Ok(Outcome::Settled(record.status(now_ms, tx.clock())))
+    Ok(Outcome::Settled(record.status(steady_ms, tx.clock())))
 }
 
 /// Gives a reservation whose claims are settled its final `state`. The caller writes its row.

@@ -423,7 +423,7 @@ impl Runner {
                         object: self.object(&log),
                         day: day.unwrap_or(7),
                         at_ms: at_ms.parse()?,
-                        terms: [Some("imported".into()), None, None, None, None, None],
+                        indexed: [Some("imported".into()), None, None, None, None, None],
                         body: format!(r#"{{"id":"{id}"{padding}}}"#).into(),
                     });
                 }
@@ -434,7 +434,9 @@ impl Runner {
             }
             MachineCommand::Erase => Command::One(Operation::Erase),
             MachineCommand::Head(log) => Command::One(Operation::RecordHead(self.object(&log))),
-            MachineCommand::Heads(until_ms) => Command::One(Operation::RecordHeads { until_ms }),
+            MachineCommand::Heads(until_ms) => {
+                Command::One(Operation::RecordHeads { until_ms: SteadyMs::new(until_ms) })
+            }
             MachineCommand::Hold { name, from, to } => {
                 let reason = "a case".to_owned();
                 let hold =

@@ -167,7 +167,7 @@ impl goldenscript::Runner for Runner {
             RunnerCommand::Usage => self.format_new_usage(),
             RunnerCommand::Alarm => {
                 // Search up to the latest supported time. Timestamps must fit in 48 bits.
-                let next = next_tick_ms(&self.rows, (1 << 48) - 2)?;
+                let next = next_tick_ms(&self.rows, SteadyMs::new((1 << 48) - 2))?;
                 Ok(next.map_or("none".to_owned(), |at_ms| at_ms.to_string()))
             }
             RunnerCommand::Machine(mut line) => {
@@ -288,7 +288,7 @@ impl Runner {
 }
 
 fn new_batch(at_ms: u64, groups: Vec<Group>) -> Batch {
-    Batch { at_ms, random: [0; RANDOM_BYTES], groups }
+    Batch { at_ms: SteadyMs::new(at_ms), random: [0; RANDOM_BYTES], groups }
 }
 
 /// Pads a name with zeros to 16 bytes. The tests use the result instead of a hash, so that their output is readable.

@@ -197,9 +197,9 @@ impl Runner {
                 let log = if spread { log + suffix } else { log };
                 let shard = self.build_shard_ref(&log, nameless);
                 // The indexed fields are in the order of `Field::ALL`.
-                let terms =
+                let indexed =
                     [type_, action, user, ip, None, None].map(|field| field.map(Into::into));
-                Operation::Log(NewEntry { shard, terms, fields: body.into() })
+                Operation::Log(NewEntry { shard, indexed, fields: body.into() })
             }
             Request::Policy { type_, limits, namespace, revision, confirm } => {
                 let namespace = self.namespace_id(namespace);

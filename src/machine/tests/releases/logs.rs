@@ -131,7 +131,7 @@ fn write_samples() {
     cases.extend(draw("billing scenario", 80, oracle::billing::logs()));
 
     let groups = vec![Group::outside_session(vec![Command::Raise { version: VERSION_MAX }])];
-    let raise = Batch { at_ms: 0, random: [0; RANDOM_BYTES], groups };
+    let raise = Batch { at_ms: SteadyMs::ZERO, random: [0; RANDOM_BYTES], groups };
     let mut logs = Vec::new();
     let mut commands = Vec::new();
     let mut outcomes = Vec::new();

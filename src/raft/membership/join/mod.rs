@@ -137,7 +137,7 @@ pub(crate) enum Phase {
         is_led: bool,
     },
     /// The node replicates from the leader that permitted it to rejoin, or from a later leader, but does not vote.
-    CatchingUp(Grant),
+    CatchingUp(RejoinPermit),
     /// The node votes and follows.
     Member,
     /// The process no longer participates, and must exit.
@@ -157,7 +157,7 @@ pub(crate) enum ExitReason {
 
 /// A leader's permission to rejoin.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Grant {
+pub struct RejoinPermit {
     /// The leader's term.
     pub term: u64,
     /// The last index of the leader's log, which the node must reach before it votes. The commit index would not
@@ -169,7 +169,7 @@ pub struct Grant {
     pub replaced: Vec<Incarnation>,
 }
 
-impl Grant {
+impl RejoinPermit {
     /// Returns true if a rejoining node has caught up after applying entry `index` of `term`. The node then stores
     /// every entry that it may have acknowledged before its data loss, and that was or will be committed.
     pub(crate) fn is_caught_up(&self, term: u64, index: u64) -> bool {
@@ -210,8 +210,8 @@ pub(crate) struct Round<'a> {
 pub(crate) enum Event<'a> {
     /// The result of [`Action::QueryPeers`].
     Replied(Round<'a>),
-    /// The result of [`Action::RequestGrant`].
-    Granted(Option<&'a Grant>),
+    /// The result of [`Action::RequestPermit`].
+    Permitted(Option<&'a RejoinPermit>),
     /// The result of [`Action::CatchUp`].
     CaughtUp,
     /// A peer has rejected this process, because it has seen a newer process with the same node id.
@@ -233,10 +233,10 @@ pub(crate) enum Action {
     /// Request the status of all peers.
     QueryPeers,
     /// Request the leader's permission to rejoin.
-    RequestGrant,
-    /// Wait until this node has [caught up](Grant::is_caught_up) with the log of the leader that permitted it to
+    RequestPermit,
+    /// Wait until this node has [caught up](RejoinPermit::is_caught_up) with the log of the leader that permitted it to
     /// rejoin.
-    CatchUp(Grant),
+    CatchUp(RejoinPermit),
     /// Take part in Raft.
     Serve,
     /// End the process.
@@ -289,7 +289,7 @@ impl Join {
     pub(crate) fn may_follow(&self, term: u64) -> bool {
         match self.phase {
             Phase::Member => true,
-            Phase::CatchingUp(ref grant) => term >= grant.term,
+            Phase::CatchingUp(ref permit) => term >= permit.term,
             _ => false,
         }
     }
@@ -301,11 +301,11 @@ impl Join {
 
     pub(crate) fn next_action(&self) -> Action {
         match self.phase {
-            Phase::Rejoining { is_led: true } => Action::RequestGrant,
+            Phase::Rejoining { is_led: true } => Action::RequestPermit,
             Phase::Founding { .. } | Phase::Returning { .. } | Phase::Rejoining { .. } => {
                 Action::QueryPeers
             }
-            Phase::CatchingUp(ref grant) => Action::CatchUp(grant.clone()),
+            Phase::CatchingUp(ref permit) => Action::CatchUp(permit.clone()),
             Phase::Member => Action::Serve,
             Phase::Ended(end) => Action::Exit(end),
         }
@@ -324,14 +324,14 @@ impl Join {
                 next.resume_if_up_to_date(*rounds, round)
             }
             (Phase::Rejoining { .. }, Event::Replied(round)) => next.find_leader(round),
-            (Phase::Rejoining { .. }, Event::Granted(None)) => {
+            (Phase::Rejoining { .. }, Event::Permitted(None)) => {
                 next.phase = Phase::Rejoining { is_led: false };
                 Some(Notice::WaitsForLeader)
             }
-            (Phase::Rejoining { is_led: true }, Event::Granted(Some(grant))) => {
-                next.record.incarnation = grant.incarnation;
-                next.record.replaced.clone_from(&grant.replaced);
-                next.phase = Phase::CatchingUp(grant.clone());
+            (Phase::Rejoining { is_led: true }, Event::Permitted(Some(permit))) => {
+                next.record.incarnation = permit.incarnation;
+                next.record.replaced.clone_from(&permit.replaced);
+                next.phase = Phase::CatchingUp(permit.clone());
                 Some(Notice::Admitted)
             }
             (Phase::CatchingUp(_), Event::CaughtUp) => {

@@ -51,11 +51,11 @@ enum DiskFault {
 /// Deliberate bugs that the model checker must find.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum PlantedBug {
-    /// A leader grants a rejoin without confirming its leadership with a majority.
-    GrantWithoutMajority,
+    /// A leader permits a rejoin without confirming its leadership with a majority.
+    PermitWithoutMajority,
     /// The leader lets a rejoining node vote once it has caught up to the commit index, instead of
     /// the leader's last log index.
-    GrantOfCommitIndex,
+    PermitOfCommitIndex,
     /// Peers do not record the faulty node's progress, so they cannot detect that its disk is
     /// stale.
     NoMemory,
@@ -119,7 +119,7 @@ enum Step {
         node: usize,
         replying: [bool; 2],
     },
-    RequestGrant {
+    RequestPermit {
         node: usize,
         leader: Option<usize>,
     },
@@ -245,7 +245,7 @@ impl Scenario {
             for node in NODES {
                 let leader = NODES.into_iter().find(|id| world.nodes[*id].is_leader());
                 let query = Step::QueryPeers { node, replying: [true; 2] };
-                for step in [query, Step::RequestGrant { node, leader }, Step::CatchUp(node)] {
+                for step in [query, Step::RequestPermit { node, leader }, Step::CatchUp(node)] {
                     take(world, step);
                 }
             }
@@ -325,16 +325,16 @@ impl Scenario {
                 replies.extend(earlier.map(|reply| (peers(node)[0] as u64, reply)));
                 world.nodes[node].on_replies(&replies);
             }
-            Step::RequestGrant { node, leader } => {
-                only_if(nodes[node].join.next_action() == Action::RequestGrant)?;
-                let grant = leader.and_then(|leader| self.grant(nodes, leader));
-                nodes[node].step(Event::Granted(grant.as_ref()));
+            Step::RequestPermit { node, leader } => {
+                only_if(nodes[node].join.next_action() == Action::RequestPermit)?;
+                let permit = leader.and_then(|leader| self.permit_rejoin(nodes, leader));
+                nodes[node].step(Event::Permitted(permit.as_ref()));
             }
             Step::CatchUp(node) => {
                 let node = &mut nodes[node];
-                let Action::CatchUp(grant) = node.join.next_action() else { return None };
+                let Action::CatchUp(permit) = node.join.next_action() else { return None };
                 let term = node.disk.log[..node.committed].last()?;
-                only_if(grant.is_caught_up((*term).into(), node.committed as u64))?;
+                only_if(permit.is_caught_up((*term).into(), node.committed as u64))?;
                 node.step(Event::CaughtUp);
             }
             Step::Campaign(id) => {
@@ -410,16 +410,16 @@ impl Scenario {
     }
 
     /// Returns the permission to rejoin that node `id` would issue, or `None` unless it is a leader
-    /// with a majority. This models `Inner::grant_rejoin`.
-    fn grant(&self, nodes: &[Node; 3], id: usize) -> Option<Grant> {
+    /// with a majority. This models `Inner::permit_rejoin`.
+    fn permit_rejoin(&self, nodes: &[Node; 3], id: usize) -> Option<RejoinPermit> {
         let leader = &nodes[id];
         let has_majority = peers(id).into_iter().any(|peer| nodes[peer].follows(leader))
-            || self.planted == Some(PlantedBug::GrantWithoutMajority);
+            || self.planted == Some(PlantedBug::PermitWithoutMajority);
         let index = match self.planted {
-            Some(PlantedBug::GrantOfCommitIndex) => leader.committed,
+            Some(PlantedBug::PermitOfCommitIndex) => leader.committed,
             _ => leader.disk.log.len(),
         };
-        (leader.is_leader() && has_majority).then(|| Grant {
+        (leader.is_leader() && has_majority).then(|| RejoinPermit {
             term: leader.disk.term.into(),
             index: index as u64,
             incarnation: leader.disk.record.incarnation,
@@ -452,7 +452,7 @@ impl Model for Scenario {
                 [Step::Campaign, Step::Lead, Step::Propose, Step::Commit].map(|it| it(node)),
             );
             for peer in peers(node) {
-                steps.push(Step::RequestGrant { node, leader: Some(peer) });
+                steps.push(Step::RequestPermit { node, leader: Some(peer) });
                 steps.push(Step::Vote { candidate: node, voter: peer });
                 let replicate =
                     |is_whole| Step::Replicate { leader: node, follower: peer, is_whole };
@@ -527,8 +527,8 @@ fn losing_a_disk_during_bootstrap_preserves_raft_safety() {
 #[test]
 fn the_model_checker_finds_planted_join_bugs() {
     for (planted, fault) in [
-        (PlantedBug::GrantWithoutMajority, DiskFault::Wiped),
-        (PlantedBug::GrantOfCommitIndex, DiskFault::Wiped),
+        (PlantedBug::PermitWithoutMajority, DiskFault::Wiped),
+        (PlantedBug::PermitOfCommitIndex, DiskFault::Wiped),
         (PlantedBug::NoMemory, DiskFault::OldCopy),
     ] {
         let scenario = Scenario { planted: Some(planted), fault, ..running() };

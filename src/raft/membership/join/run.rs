@@ -14,7 +14,9 @@ use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_runtime::background::blocking;
 use tallykeep_storage::ReplacedMarker;
 
-use super::{Action, Event, ExitReason, Grant, JoinState, Mismatch, Notice, PeerReply, Round};
+use super::{
+    Action, Event, ExitReason, JoinState, Mismatch, Notice, PeerReply, RejoinPermit, Round,
+};
 use crate::membership::members::{Members, read_members_file};
 use crate::types::{MemberRecord, NodeAddress};
 use crate::{Inner, Leadership, Progress, Reads};
@@ -92,7 +94,7 @@ struct Runner<'a> {
 /// The result of executing one action of the join state machine.
 enum ActionResult {
     Queried { members: Members, listed: Members, replies: BTreeMap<u64, PeerReply> },
-    Granted(Option<Grant>),
+    Permitted(Option<RejoinPermit>),
     CaughtUp,
     Served,
 }
@@ -102,15 +104,15 @@ impl Runner<'_> {
         let inner = self.inner;
         match action {
             Action::QueryPeers => Ok(self.query_peers().await),
-            Action::RequestGrant => {
+            Action::RequestPermit => {
                 // In the meantime, `Peers::monitor_peers` may have removed the nodes that are not in this node's log.
                 inner.peers.set_members(&self.nodes_to_query().0);
-                let grant = inner.peers.request_rejoin(inner.settings.version_max).await;
-                Ok(ActionResult::Granted(grant))
+                let permit = inner.peers.request_rejoin(inner.settings.version_max).await;
+                Ok(ActionResult::Permitted(permit))
             }
-            Action::CatchUp(grant) => {
+            Action::CatchUp(permit) => {
                 let is_met =
-                    |at: &Progress| at.applied.is_some_and(|it| grant.is_caught_up(at.term, it));
+                    |at: &Progress| at.applied.is_some_and(|it| permit.is_caught_up(at.term, it));
                 inner.progress.clone().wait_for(is_met).await.map_err(io::Error::other)?;
                 Ok(ActionResult::CaughtUp)
             }
@@ -129,7 +131,7 @@ impl Runner<'_> {
             ActionResult::Queried { members, listed, replies } => {
                 gate.step(Event::Replied(Round { members, listed, replies })).await?
             }
-            ActionResult::Granted(grant) => gate.step(Event::Granted(grant.as_ref())).await?,
+            ActionResult::Permitted(permit) => gate.step(Event::Permitted(permit.as_ref())).await?,
             ActionResult::CaughtUp => gate.step(Event::CaughtUp).await?,
             ActionResult::Served => return Ok(None),
         };
@@ -349,11 +351,11 @@ impl Inner {
     /// Grants node `from` permission to rejoin after a loss of data. First confirms this node's leadership with a
     /// majority, which excludes `from` because it rejects appends. Returns `None` if this node is not the leader, or if
     /// `from` may not rejoin.
-    pub(crate) async fn grant_rejoin(
+    pub(crate) async fn permit_rejoin(
         &self,
         from: u64,
         version_max: u8,
-    ) -> io::Result<Option<Grant>> {
+    ) -> io::Result<Option<RejoinPermit>> {
         let was @ Leadership::Local { term } = self.leadership() else { return Ok(None) };
         if self.members().forbids_rejoin(from) {
             return Ok(None);
@@ -372,6 +374,6 @@ impl Inner {
         }
         tracing::warn!(node = from, "a node that lost data is rejoining");
         let replaced = self.gate.state().record.replaced.clone();
-        Ok(Some(Grant { term, index, incarnation: self.identity.incarnation(), replaced }))
+        Ok(Some(RejoinPermit { term, index, incarnation: self.identity.incarnation(), replaced }))
     }
 }

@@ -30,7 +30,7 @@ use rules::{Ceiling, DiskObservations, Observations};
 pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
     let node = &api.cluster;
     let monitored = &api.monitored;
-    let (view, stored) = tokio::join!(node.cluster_report(), observe_disk(api));
+    let (status, stored) = tokio::join!(node.cluster_status(), observe_disk(api));
     let expiries: Vec<_> =
         monitored.certificates.iter().map(|one| (one.listener_name(), one.expiry())).collect();
     let certificates = expiries.iter().map(|(listener, expiry)| Certificate {
@@ -41,7 +41,7 @@ pub(crate) async fn cluster_status(api: &Arc<Api>) -> Cluster {
         renews: expiry.renew_ms.is_some(),
     });
     let cluster = Cluster {
-        view,
+        status,
         release: env!("CARGO_PKG_VERSION").to_owned(),
         certificates: certificates.collect(),
         backups: monitored.backups.as_ref().map(|backups| backups.status_report()),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tallykeep_api_types::FindingKind::{self, *};
-use tallykeep_api_types::{Backups, Clock, Cluster, Disk, Finding, Node, Role, View};
+use tallykeep_api_types::{Backups, Clock, Cluster, ClusterStatus, Disk, Finding, Node, Role};
 use tallykeep_cosign::WitnessFailure::{self, Conflict, Rejected, Unavailable};
 use tallykeep_machine::{Token, VERSION_MAX};
 use tallykeep_primitives::duration::{DAY_MS, format_ms};
@@ -100,10 +100,10 @@ pub(super) struct Ceiling {
 pub(super) fn evaluate(cluster: &Cluster, observed: &Observations) -> Vec<Finding> {
     let mut findings = Findings(Vec::new());
     // The members reject a removed node, which is no reason to repair anything.
-    if !cluster.view.removed {
-        findings.check_members(&cluster.view, observed);
+    if !cluster.status.removed {
+        findings.check_members(&cluster.status, observed);
     }
-    let View { id, nodes, .. } = &cluster.view;
+    let ClusterStatus { id, nodes, .. } = &cluster.status;
     // A standby is not ready whenever it lags by a second or two, and no client needs it.
     let is_standby = nodes.iter().any(|node| node.member.id == *id && node.member.standby);
     if !is_standby && let Some(why) = &observed.not_ready {
@@ -111,7 +111,7 @@ pub(super) fn evaluate(cluster: &Cluster, observed: &Observations) -> Vec<Findin
     }
     findings.check_own_node(*id, observed);
     if let Some(backups) = &cluster.backups {
-        findings.check_backups(cluster.view.id, backups, observed.backup_age_ms);
+        findings.check_backups(cluster.status.id, backups, observed.backup_age_ms);
     }
     // A node that is partitioned or catching up has stale state, and no readings of the other nodes' clocks.
     if observed.not_ready.is_none() {
@@ -131,17 +131,17 @@ impl Findings {
     }
 
     /// Checks the status that the members report to each other, so that each node also lists findings about its peers.
-    fn check_members(&mut self, view: &View, observed: &Observations) {
+    fn check_members(&mut self, status: &ClusterStatus, observed: &Observations) {
         // A node stays ready during an ordinary election.
-        if observed.not_ready.is_some() && (view.leader.is_none() || !observed.reaches_majority) {
-            self.add(NoLeader, view.id, "reaches no leader with a majority, so requests fail");
+        if observed.not_ready.is_some() && (status.leader.is_none() || !observed.reaches_majority) {
+            self.add(NoLeader, status.id, "reaches no leader with a majority, so requests fail");
         }
-        for node in &view.nodes {
+        for node in &status.nodes {
             let id = node.member.id;
             if node.member.standby {
                 self.check_standby(node);
             } else {
-                self.check_voter(view, node);
+                self.check_voter(status, node);
             }
             if node.role == Role::Unreachable {
                 continue;
@@ -166,10 +166,10 @@ impl Findings {
     /// Names each member that keeps the cluster from switching to this release's command version. The findings concern the
     /// cluster, because a node of the previous release does not know that it is awaited.
     fn check_upgrade(&mut self, cluster: &Cluster) {
-        if cluster.view.version >= VERSION_MAX {
+        if cluster.status.version >= VERSION_MAX {
             return;
         }
-        for node in &cluster.view.nodes {
+        for node in &cluster.status.nodes {
             let reason = match node.release.as_deref().zip(node.version_max) {
                 None => "does not respond".to_owned(),
                 Some((_, VERSION_MAX..)) => continue,
@@ -187,19 +187,23 @@ impl Findings {
     }
 
     /// Checks the availability of a node that votes, or is being added in order to vote.
-    fn check_voter(&mut self, view: &View, node: &Node) {
+    fn check_voter(&mut self, status: &ClusterStatus, node: &Node) {
         let id = node.member.id;
         if node.role == Role::Unreachable {
             let peer = &node.member.peer;
-            return self.add(PeerUnreachable, view.id, format!("cannot reach node {id} at {peer}"));
+            return self.add(
+                PeerUnreachable,
+                status.id,
+                format!("cannot reach node {id} at {peer}"),
+            );
         }
-        if !node.ready && id != view.id {
+        if !node.ready && id != status.id {
             self.add(NotReady, id, "not ready (its /readyz gives the reason)");
         }
         if !node.member.voter {
             self.add(NonVoter, id, "a member without a vote");
         }
-        let leader = view.nodes.iter().find(|node| Some(node.member.id) == view.leader);
+        let leader = status.nodes.iter().find(|node| Some(node.member.id) == status.leader);
         if let Some(lag) = excessive_lag(leader.and_then(|it| it.last_log), node.last_log) {
             self.add(FollowerBehind, id, format!("the log is {lag} entries behind"));
         }

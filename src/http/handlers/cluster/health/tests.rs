@@ -81,7 +81,7 @@ impl Fixture {
     }
 
     fn peer(&mut self) -> &mut tallykeep_api_types::Node {
-        &mut self.cluster.view.nodes[1]
+        &mut self.cluster.status.nodes[1]
     }
 
     /// Makes node 2 a standby that lags as far as it may without a warning, and returns it.
@@ -137,7 +137,7 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.stored().starting_points = vec!["a/b".into()], StartingPointKept, Some(1), "a/b"),
     (|it| it.peer().last_log = Some(9_999), FollowerBehind, Some(2), "10001"),
     (|it| it.peer().applied = Some(9_999), ApplyBehind, Some(2), "10001"),
-    (|it| (it.cluster.view.version, it.peer().version_max) = (1, Some(1)), UpgradeUnfinished, None, "node 2"),
+    (|it| (it.cluster.status.version, it.peer().version_max) = (1, Some(1)), UpgradeUnfinished, None, "node 2"),
     (|it| it.peer().disk = Some(Disk::Filling), DiskFilling, Some(2), "filling"),
     (|it| it.peer().disk = Some(Disk::Low), DiskReserveReached, Some(2), "nearly full"),
     (|it| it.peer().disk_hangs = Some(true), DiskFails, Some(2), "hangs"),
@@ -193,7 +193,7 @@ fn each_fault_produces_exactly_one_health_finding() {
 #[test]
 fn health_does_not_warn_about_elections_pending_first_backups_or_brief_witness_outages() {
     let mut fixture = Fixture::healthy();
-    fixture.cluster.view.leader = None;
+    fixture.cluster.status.leader = None;
     fixture.backups().newest_time = None;
     // An unreachable witness must not cause a warning while its last cosignature is still recent.
     fixture.fail_witness(WitnessFailure::Unavailable);
@@ -208,7 +208,7 @@ fn a_partitioned_node_reports_only_that_it_has_no_leader_and_is_not_ready() {
     fixture.own.clock.majority_time = None;
     fixture.own.witnesses[0].1 *= 2;
     assert_eq!(fixture.kinds(), ["no_leader", "not_ready"]);
-    fixture.cluster.view.removed = true;
+    fixture.cluster.status.removed = true;
     assert_eq!(fixture.kinds(), ["not_ready"]);
 }
 
@@ -225,7 +225,7 @@ fn a_standby_with_a_small_lag_causes_no_finding_on_any_node() {
     let mut fixture = Fixture::healthy();
     fixture.standby();
     assert_eq!(fixture.kinds(), [""; 0]);
-    fixture.cluster.view.id = 2;
+    fixture.cluster.status.id = 2;
     fixture.own.not_ready = Some("this node did not catch up with the leader in time".into());
     assert_eq!(fixture.kinds(), [""; 0]);
 }
@@ -233,7 +233,7 @@ fn a_standby_with_a_small_lag_causes_no_finding_on_any_node() {
 #[test]
 fn an_unfinished_upgrade_names_each_awaited_node_and_the_reason() {
     let mut fixture = Fixture::healthy();
-    fixture.cluster.view.version = 1;
+    fixture.cluster.status.version = 1;
     for (release, version_max, reason) in [
         (None, None, "does not respond"),
         (Some("7.0.0"), Some(1), "runs 7.0.0"),

@@ -1,10 +1,10 @@
 //! The indexed fields of an audit entry.
 
 /// The value of each [`Field`] that an entry has, in the order of [`Field`].
-pub type Terms<T = Box<str>> = [Option<T>; Field::ALL.len()];
+pub type IndexedFields<T = Box<str>> = [Option<T>; Field::ALL.len()];
 
-/// Returns the terms of an entry that the state machine writes itself.
-pub(crate) fn system_terms<'a>(type_: &'a str, action: &'a str) -> Terms<&'a str> {
+/// Returns the indexed fields of an entry that the state machine writes itself.
+pub(crate) fn system_fields<'a>(type_: &'a str, action: &'a str) -> IndexedFields<&'a str> {
     [Some(type_), Some(action), None, None, None, None]
 }
 
