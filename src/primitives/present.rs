@@ -1,10 +1,35 @@
-//! Deserializers for optional fields of requests, for `#[serde(default, deserialize_with)]`.
+//! Deserializers for optional fields of requests.
 //!
 //! A null or an empty list usually comes from an unset variable, or is meant to remove something. Treating it as an
 //! omitted field would widen a read or a deletion, or ignore a change. So a request accepts null only where a response
 //! uses it with the same meaning, such as an `expiresTime` of "never". Stored values are not checked.
 
+use schemars::JsonSchema;
 use serde::de::{Deserialize, Deserializer, Error};
+use serde::{Serialize, Serializer};
+
+/// Excludes null from both the parser and the schema of an `Option<T>`: `#[serde(default, with = "NotNull::<T>")]`.
+#[derive(Debug, JsonSchema)]
+#[schemars(inline, description = "")]
+pub struct NotNull<T>(pub T);
+
+impl<'de, T: Serialize + Deserialize<'de>> NotNull<T> {
+    /// Serializes the field like any other `Option`.
+    ///
+    /// # Errors
+    /// Any error of `serializer`.
+    pub fn serialize<S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
+        value.serialize(serializer)
+    }
+
+    /// Deserializes the field.
+    ///
+    /// # Errors
+    /// See [`not_null`].
+    pub fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+        not_null(deserializer)
+    }
+}
 
 /// Deserializes a field that may be omitted, but must not be null.
 ///

@@ -14,7 +14,7 @@ use crate::bounded::{Name, Requests, TimeMs};
 use crate::bounds::{ALERTS_MAX, REQUESTS_MAX};
 use crate::calendar::{BillingPeriod, TimeZone};
 use crate::limit::{Algorithm, Burst, Limit, Percent};
-use crate::present::{not_empty, not_null};
+use crate::present::{NotNull, not_empty, not_null};
 
 /// Changes of a policy's limits, by [`Limit::key`].
 pub type LimitChanges = BTreeMap<String, LimitChange>;
@@ -290,20 +290,17 @@ pub struct TermsChange {
     /// The identifier.
     pub identifier: Name,
     /// The plan that applies from now on.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Name")]
+    #[serde(default, with = "NotNull::<Name>")]
     pub plan: Option<Name>,
     /// The change of plan that takes effect later. It replaces the one that is pending.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "NewPendingPlan")]
+    #[serde(default, with = "NotNull::<NewPendingPlan>")]
     pub pending_plan: Option<NewPendingPlan>,
     /// Overrides, by limit name. Each replaces the previous override of its limit.
     #[serde(default, deserialize_with = "not_empty")]
     #[schemars(extend("minProperties" = 1), transform = remove_default)]
     pub overrides: LimitChanges,
     /// Blocks the identifier.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Block")]
+    #[serde(default, with = "NotNull::<Block>")]
     pub block: Option<Block>,
     /// When the identifier's calendar periods begin. An omitted field keeps its value.
     #[serde(default, deserialize_with = "BillingPeriodChange::deserialize_opt")]
@@ -334,8 +331,7 @@ fn remove_default(schema: &mut Schema) {
 #[schemars(deny_unknown_fields, extend("minProperties" = 1))]
 struct BillingPeriodChange {
     /// A whole second at which one period begins, in ms since the Unix epoch.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "TimeMs")]
+    #[serde(default, with = "NotNull::<TimeMs>")]
     anchor_time: Option<TimeMs>,
     /// The time zone, such as `Europe/Berlin`.
     #[serde(default, deserialize_with = "not_null")]
@@ -371,8 +367,7 @@ pub struct NewPendingPlan {
     pub plan: Option<Name>,
     /// When it takes effect, in ms since the Unix epoch; by default at the end of the current period. A time within
     /// the last 35 days takes effect at once.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "TimeMs")]
+    #[serde(default, with = "NotNull::<TimeMs>")]
     pub time: Option<TimeMs>,
 }
 

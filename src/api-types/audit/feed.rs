@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 
 use tallykeep_primitives::bounded::Integer;
 use tallykeep_primitives::bounds::{CURSOR_CHARS_MAX, FEED_WAIT_MS_MAX, QUERY_LIMIT_MAX};
-use tallykeep_primitives::present::not_null;
+use tallykeep_primitives::present::NotNull;
 
 use super::filter::with_read_filter;
 use crate::Entry;
@@ -22,8 +22,7 @@ with_read_filter! {
         #[schemars(length(max = CURSOR_CHARS_MAX))]
         pub cursor: Option<String>,
         /// Where to start if there is no `cursor`. By default at the oldest entry.
-        #[serde(default, deserialize_with = "not_null")]
-        #[schemars(with = "FeedStart")]
+        #[serde(default, with = "NotNull::<FeedStart>")]
         pub start: Option<FeedStart>,
         /// How long to wait for a new entry if none is available, in ms; 0 by default.
         pub wait_ms: Option<Integer<0, FEED_WAIT_MS_MAX>>,
@@ -33,7 +32,7 @@ with_read_filter! {
 }
 
 /// Where to start reading the feed if the request has no cursor.
-#[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
 pub enum FeedStart {

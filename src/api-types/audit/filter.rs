@@ -83,12 +83,10 @@ macro_rules! with_filter {
         $(#[$attribute])*
         pub struct $name<$a> {
             /// Only entries from this time on, in ms since the Unix epoch.
-            #[serde(default, deserialize_with = "tallykeep_primitives::present::not_null")]
-            #[schemars(with = "tallykeep_primitives::bounded::TimeMs")]
+            #[serde(default, with = "tallykeep_primitives::present::NotNull::<tallykeep_primitives::bounded::TimeMs>")]
             pub start_time: Option<tallykeep_primitives::bounded::TimeMs>,
             /// Only entries up to and including this time, in ms since the Unix epoch. It must not be before `startTime`.
-            #[serde(default, deserialize_with = "tallykeep_primitives::present::not_null")]
-            #[schemars(with = "tallykeep_primitives::bounded::TimeMs")]
+            #[serde(default, with = "tallykeep_primitives::present::NotNull::<tallykeep_primitives::bounded::TimeMs>")]
             pub end_time: Option<tallykeep_primitives::bounded::TimeMs>,
             /// Only entries with this `type`, or with one of these.
             #[serde(borrow, default, deserialize_with = "tallykeep_primitives::present::not_null")]

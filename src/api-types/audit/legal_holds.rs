@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use tallykeep_primitives::bounded::{Name, TimeMs};
-use tallykeep_primitives::present::not_null;
+use tallykeep_primitives::present::NotNull;
 
 /// A legal hold to create: audit entries in its time range do not expire. By default it covers all entries.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -15,12 +15,10 @@ pub struct NewLegalHold {
     /// A human-readable reason for the hold.
     pub reason: Name,
     /// The time of the first entry to keep, in ms since the Unix epoch.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "TimeMs")]
+    #[serde(default, with = "NotNull::<TimeMs>", skip_serializing_if = "Option::is_none")]
     pub start_time: Option<TimeMs>,
     /// The time of the last entry to keep, in ms since the Unix epoch.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "TimeMs")]
+    #[serde(default, with = "NotNull::<TimeMs>", skip_serializing_if = "Option::is_none")]
     pub end_time: Option<TimeMs>,
 }
 

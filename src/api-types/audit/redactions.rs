@@ -8,7 +8,7 @@ use serde_json::json;
 
 use tallykeep_primitives::bounded::{EntryTimeMs, Integer, Name};
 use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
-use tallykeep_primitives::present::not_null;
+use tallykeep_primitives::present::NotNull;
 
 use super::filter::with_filter;
 
@@ -19,8 +19,7 @@ pub struct NewRedaction {
     /// The entry's id.
     pub id: Name,
     /// The entry's timestamp, in ms since the Unix epoch. Required if tallykeep did not generate the id.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "EntryTimeMs")]
+    #[serde(default, with = "NotNull::<EntryTimeMs>", skip_serializing_if = "Option::is_none")]
     pub timestamp: Option<EntryTimeMs>,
     /// A human-readable reason. It is stored in the admin audit log.
     pub reason: Name,
@@ -53,12 +52,10 @@ with_filter! {
     #[schemars(deny_unknown_fields, example = json!({"userId": "user-7b1c", "reason": "erasure request 17", "dryRun": true}))]
     pub struct FilteredRedaction<'a> {
         /// The binding whose logs are searched; by default the one that `/log` writes to.
-        #[serde(default, deserialize_with = "not_null")]
-        #[schemars(with = "Name")]
+        #[serde(default, with = "NotNull::<Name>")]
         pub binding: Option<Name>,
         /// Only entries of the log with this name; by default, entries of all daily and named logs.
-        #[serde(default, deserialize_with = "not_null")]
-        #[schemars(with = "Name")]
+        #[serde(default, with = "NotNull::<Name>")]
         pub log: Option<Name>,
         /// A human-readable reason. It is stored in the admin audit log, so it must not name the person whose data is
         /// redacted.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use tallykeep_primitives::bounded::Integer;
-use tallykeep_primitives::present::not_null;
+use tallykeep_primitives::present::NotNull;
 
 use crate::Member;
 use crate::bounds::{JOIN_SECRET_BYTES_MIN, JOIN_TOKEN_TTL_MS_MAX};
@@ -23,12 +23,10 @@ pub type JoinTtlMs = Integer<1, JOIN_TOKEN_TTL_MS_MAX>;
 #[schemars(rename = "JoinTokenRequest", deny_unknown_fields, example = json!({"ttlMs": 600_000}))]
 pub struct NewJoinToken {
     /// The id of the node that the new one replaces.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "u64")]
+    #[serde(default, with = "NotNull::<u64>", skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
     /// How long the token is valid, in ms. By default, one hour.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "JoinTtlMs")]
+    #[serde(default, with = "NotNull::<JoinTtlMs>", skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<JoinTtlMs>,
 }
 

@@ -11,7 +11,7 @@ use tallykeep_primitives::bounds::{
     KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, OBJECT_MAX_BYTES_MIN, RETENTION_MS_MAX,
     RETENTION_MS_MIN,
 };
-use tallykeep_primitives::present::{not_empty, not_null};
+use tallykeep_primitives::present::{NotNull, not_empty};
 
 /// The largest integer that all JSON parsers represent exactly.
 const COUNT_MAX: u64 = (1 << 53) - 1;
@@ -73,29 +73,24 @@ pub struct Quota {
 #[schemars(deny_unknown_fields, example = json!({"quotas": {"RATE_LIMITER": {"objectsMax": 50_000_000}}}))]
 pub struct SettingsChange {
     /// How long audit entries are kept, in ms. A shorter time needs `confirm`.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "RetentionMs")]
+    #[serde(default, with = "NotNull::<RetentionMs>", skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<RetentionMs>,
     /// How long usage statements are kept, in ms. A shorter time needs `confirm`.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "RetentionMs")]
+    #[serde(default, with = "NotNull::<RetentionMs>", skip_serializing_if = "Option::is_none")]
     pub usage_retention_ms: Option<RetentionMs>,
     /// Whether the retention periods are locked, so that they can only be increased. Locking cannot be undone, so it
     /// needs `confirm`. Each later change of a locked retention also needs `confirm`.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "bool")]
+    #[serde(default, with = "NotNull::<bool>", skip_serializing_if = "Option::is_none")]
     pub retention_locked: Option<bool>,
     /// The location of the archive: `file:///directory` or `s3://bucket/prefix`. Null disables the archive, which needs
     /// `confirm`.
     #[serde(deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
     pub archive_url: Option<Option<Name>>,
     /// How long responses are stored for new idempotency keys, in ms.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "KeyRetentionMs")]
+    #[serde(default, with = "NotNull::<KeyRetentionMs>", skip_serializing_if = "Option::is_none")]
     pub idempotency_retention_ms: Option<KeyRetentionMs>,
     /// The maximum number of responses that are stored for idempotency keys.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "ResponsesMax")]
+    #[serde(default, with = "NotNull::<ResponsesMax>", skip_serializing_if = "Option::is_none")]
     pub idempotency_responses_max: Option<ResponsesMax>,
     /// Changes of quotas, by binding.
     #[serde(deserialize_with = "not_empty", skip_serializing_if = "BTreeMap::is_empty")]

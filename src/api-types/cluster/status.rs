@@ -242,8 +242,7 @@ pub enum Change {
         /// The node's id.
         id: u64,
         /// The id of the voter that is removed in the same step.
-        #[serde(default, deserialize_with = "tallykeep_primitives::present::not_null")]
-        #[schemars(with = "u64")]
+        #[serde(default, with = "tallykeep_primitives::present::NotNull::<u64>")]
         instead_of: Option<u64>,
         /// Whether to promote the node even if a majority of the resulting voters is not reachable.
         #[serde(default)]

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use tallykeep_primitives::bounded::{Integer, Name};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
-use tallykeep_primitives::present::{not_empty, not_null};
+use tallykeep_primitives::present::{NotNull, not_empty};
 use tallykeep_primitives::scopes::Scopes;
 
 use crate::bounds::{TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_RESTRICTIONS_MAX, TOKEN_TTL_MS_MAX};
@@ -37,16 +37,17 @@ pub struct NewToken {
     pub name_prefixes: Vec<String>,
     /// Binds the token to this tenant: it only writes and reads the audit entries of that tenant. Only for the scopes
     /// `log`, `read` and `verify`. With `verify`, it can also download the ledger.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Name")]
+    #[serde(default, with = "NotNull::<Name>", skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Name>,
     /// How long the token is valid, in ms. By default it never expires.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "TtlMs")]
+    #[serde(default, with = "NotNull::<TtlMs>", skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<TtlMs>,
     /// How many requests per second each node accepts with the token. By default there is no limit.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "RequestsPerSecond")]
+    #[serde(
+        default,
+        with = "NotNull::<RequestsPerSecond>",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub requests_per_second: Option<RequestsPerSecond>,
 }
 

@@ -10,13 +10,13 @@ use tallykeep_primitives::bounded::{Name, TimeMs, TtlMs};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
-use tallykeep_primitives::present::not_null;
+use tallykeep_primitives::present::NotNull;
 use tallykeep_primitives::usage::Returned;
 
 use crate::{Plan, Problem};
 
 /// The body of `/check`. Unknown fields are rejected, unless the check has a `config`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({
     "identifier": "user-123", "type": "wix", "config": {"requests": 100, "windowMs": 60000},
 }))]
@@ -31,8 +31,7 @@ pub struct Check {
     pub config: Option<Limits>,
     /// The number of requests that the check counts as; 1 by default. A JSON object specifies a cost for each limit
     /// name. A check with cost 0 counts nothing, and only returns the limiter's state.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Cost")]
+    #[serde(default, with = "NotNull::<Cost>")]
     pub cost: Option<Cost>,
 }
 
@@ -43,21 +42,17 @@ pub struct Charge {
     /// The subject whose requests are counted, as in `/check`.
     pub identifier: Name,
     /// The type of the limiter, as in `/check`.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Name")]
+    #[serde(default, with = "NotNull::<Name>")]
     pub r#type: Option<Name>,
     /// One or more limits, as in `/check`.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Limits")]
+    #[serde(default, with = "NotNull::<Limits>")]
     pub config: Option<Limits>,
     /// The cost, as in `/check`.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Cost")]
+    #[serde(default, with = "NotNull::<Cost>")]
     pub cost: Option<Cost>,
     /// When the usage happened, in ms since the Unix epoch, up to 35 days ago. The charge then counts only in the
     /// metered limits of the policy, in the period of that time.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "TimeMs")]
+    #[serde(default, with = "NotNull::<TimeMs>")]
     pub time: Option<TimeMs>,
 }
 
@@ -70,8 +65,7 @@ pub struct Reset {
     /// The type of the limiter.
     pub r#type: Option<Name>,
     /// The name of the only limit to reset; by default all unmetered limits. A metered limit cannot be reset.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Name")]
+    #[serde(default, with = "NotNull::<Name>")]
     pub limit: Option<Name>,
     /// Accepted and ignored, because callers may send the body of their check.
     #[schemars(skip)]
@@ -283,34 +277,27 @@ pub struct AtomicDecision {
 }))]
 pub struct Reserve {
     /// The subject whose requests are counted, as in `/check`. Required without `checks`.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Name")]
+    #[serde(default, with = "NotNull::<Name>")]
     pub identifier: Option<Name>,
     /// The type of the limiter, as in `/check`.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Name")]
+    #[serde(default, with = "NotNull::<Name>")]
     pub r#type: Option<Name>,
     /// One or more limits, as in `/check`.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Limits")]
+    #[serde(default, with = "NotNull::<Limits>")]
     pub config: Option<Limits>,
     /// The estimated cost of the request, in the same form as in `/check`.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Cost")]
+    #[serde(default, with = "NotNull::<Cost>")]
     pub cost: Option<Cost>,
     /// Several checks instead of one. All are counted, or none.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Vec<Check>")]
+    #[serde(default, with = "NotNull::<Vec<Check>>")]
     #[schemars(length(min = 1, max = 16))]
     pub checks: Option<Vec<Check>>,
     /// The time until the reservation expires, in ms; 60000 by default. The server may round this duration up by at
     /// most 12.5%.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "TtlMs")]
+    #[serde(default, with = "NotNull::<TtlMs>")]
     pub ttl_ms: Option<TtlMs>,
     /// What happens when the reservation expires: `release` (the default) or `charge`.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "OnExpiry")]
+    #[serde(default, with = "NotNull::<OnExpiry>")]
     pub on_expiry: Option<OnExpiry>,
 }
 
@@ -353,8 +340,7 @@ pub struct Settlement {
     /// How the reservation ends.
     pub action: SettlementAction,
     /// Only for a commit: the actual cost, as in `/reservations/{reservation}/commit`.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Cost")]
+    #[serde(default, with = "NotNull::<Cost>")]
     pub cost: Option<Cost>,
     /// Only for a commit: whether the work failed, as in `/reservations/{reservation}/commit`.
     #[serde(default)]
@@ -393,8 +379,7 @@ pub enum SettleResult {
 pub struct Commit {
     /// The actual cost of the request; by default the reserved cost. A JSON object specifies a cost for each limit
     /// name, and can name only limits that were reserved. Omitted limits are charged the reserved cost.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Cost")]
+    #[serde(default, with = "NotNull::<Cost>")]
     pub cost: Option<Cost>,
     /// Whether the work failed. Metered limits, and those that the reserved cost names, then default to a cost of 0.
     #[serde(default)]
@@ -408,8 +393,7 @@ pub struct Commit {
 pub struct Extend {
     /// The time from now until the reservation expires, in ms. The server may round this duration up by at most 12.5%.
     /// Without it, the reservation is renewed for its original `ttlMs`, but never shortened.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "TtlMs")]
+    #[serde(default, with = "NotNull::<TtlMs>")]
     pub ttl_ms: Option<TtlMs>,
 }
 
@@ -492,8 +476,7 @@ pub struct Refund {
     /// The identifier whose counts are reduced.
     pub identifier: Name,
     /// The type of the limiter.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Name")]
+    #[serde(default, with = "NotNull::<Name>", skip_serializing_if = "Option::is_none")]
     pub r#type: Option<Name>,
     /// The number of requests to refund in each limit. A JSON object specifies an amount for each limit name. Omitted
     /// limits refund nothing. Metered limits are refunded only if the token has the scope `billing`. A single number is
@@ -501,8 +484,7 @@ pub struct Refund {
     pub amount: Cost,
     /// When the refunded usage happened, in ms since the Unix epoch, up to 35 days ago. Only the metered limits are then
     /// refunded, in the period of that time. Requires the scope `billing`.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "TimeMs")]
+    #[serde(default, with = "NotNull::<TimeMs>", skip_serializing_if = "Option::is_none")]
     pub time: Option<TimeMs>,
 }
 

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use tallykeep_primitives::bounded::{Integer, Name, Requests, TimeMs};
 use tallykeep_primitives::bounds::REQUESTS_MAX;
-use tallykeep_primitives::present::not_null;
+use tallykeep_primitives::present::NotNull;
 use tallykeep_primitives::spreadsheet::Cell;
 use tallykeep_primitives::time::format_millis;
 use tallykeep_primitives::usage::{Credits, Grant, Statement};
@@ -114,8 +114,7 @@ pub struct Revocation {
     /// The grant's id.
     pub id: Name,
     /// The grant's new amount; by default 0. The difference from its current amount is removed from its balance.
-    #[serde(default, deserialize_with = "not_null")]
-    #[schemars(with = "Requests")]
+    #[serde(default, with = "NotNull::<Requests>")]
     pub amount: Option<Requests>,
 }
 
