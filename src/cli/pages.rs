@@ -1,4 +1,10 @@
-//! The options of commands that print their results page by page.
+//! Lists that are read page by page.
+
+use serde::Deserialize;
+
+use tallykeep_client::{Client, Request, Response};
+
+use crate::Error;
 
 /// Pagination options.
 #[derive(Clone, Debug, clap::Args)]
@@ -12,4 +18,30 @@ pub(crate) struct Pages {
     /// Continue from the cursor that an earlier run with the same filters printed.
     #[arg(long)]
     pub(crate) cursor: Option<String>,
+}
+
+/// Fetches the pages of a list whose request takes the query parameter `cursor`.
+pub(crate) struct Pager {
+    first: Request,
+    next: Option<Request>,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    cursor: Option<String>,
+}
+
+impl Pager {
+    pub(crate) fn new(first: Request) -> Self {
+        Self { next: Some(first.clone()), first }
+    }
+
+    /// Returns the next page, or `None` after the last one.
+    pub(crate) async fn fetch(&mut self, client: &Client) -> Result<Option<Response>, Error> {
+        let Some(request) = &self.next else { return Ok(None) };
+        let response = client.call(request).await?;
+        let Page { cursor } = response.json()?;
+        self.next = cursor.map(|cursor| self.first.clone().parameter("cursor", cursor));
+        Ok(Some(response))
+    }
 }

@@ -10,6 +10,7 @@ use tallykeep_api_types as api;
 use tallykeep_client::{Client, Export, Filter, Format, Request};
 
 use crate::bounds::IMPORT_TIMEOUT;
+use crate::pages::Pager;
 use crate::{Endpoints, Error};
 
 /// The audit logs of a running cluster.
@@ -41,11 +42,10 @@ pub(super) async fn fetch_logs(client: &Client) -> Result<Vec<api::Object>, Erro
     let mut logs = Vec::new();
     for binding in names {
         let first = Request::get(["admin", "objects"]).parameter("binding", binding);
-        let mut next = Some(first.clone());
-        while let Some(request) = next {
-            let page: api::Objects = client.call(&request).await?.json()?;
+        let mut pager = Pager::new(first);
+        while let Some(response) = pager.fetch(client).await? {
+            let page: api::Objects = response.json()?;
             logs.extend(page.objects.into_iter().filter(|log| ids.insert(log.id.clone())));
-            next = page.cursor.map(|cursor| first.clone().parameter("cursor", cursor));
         }
     }
     Ok(logs)

@@ -12,6 +12,7 @@ use tallykeep_primitives::usage::Grant;
 
 use super::usage::Format;
 use crate::bounds::COMMAND_TIMEOUT;
+use crate::pages::Pager;
 use crate::terminal::{
     self, Table, format_optional, format_table, print_response, to_body, to_json,
 };
@@ -140,9 +141,9 @@ async fn print_list(client: &Client, list: &List, args: &Args) -> Result<ExitCod
     };
     let mut header = Some(columns.into_iter());
     let mut table = Table::default();
-    let mut next = Some(first.clone());
-    while let Some(request) = next {
-        let page: Grants = client.call(&request).await?.json()?;
+    let mut pager = Pager::new(first);
+    while let Some(response) = pager.fetch(client).await? {
+        let page: Grants = response.json()?;
         let text = if args.json {
             (to_json(&page) + "\n").into_bytes()
         } else {
@@ -153,7 +154,6 @@ async fn print_list(client: &Client, list: &List, args: &Args) -> Result<ExitCod
         if !terminal::print(&text)? {
             break;
         }
-        next = page.cursor.map(|cursor| first.clone().parameter("cursor", cursor));
     }
     Ok(ExitCode::SUCCESS)
 }

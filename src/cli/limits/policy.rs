@@ -159,7 +159,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 /// The client, the binding of the policies, and the output format.
 pub(super) struct Context {
     pub(super) client: tallykeep_client::Client,
-    binding: Option<String>,
+    pub(super) binding: Option<String>,
     pub(super) as_json: bool,
 }
 

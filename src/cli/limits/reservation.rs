@@ -11,6 +11,7 @@ use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
 use tallykeep_primitives::cost::Cost;
 
 use crate::nodes::Nodes;
+use crate::pages::Pager;
 use crate::target::{Target, parse_segment};
 use crate::terminal::{Table, to_body, to_json};
 use crate::{Error, terminal, time};
@@ -118,9 +119,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 /// Prints all pages of a list, beginning with the response to `first`.
 async fn print_list(client: &Client, first: Request, as_json: bool) -> Result<ExitCode, Error> {
     let mut table = Table::new(&["RESERVATION", "RESERVED", "CREATED", "EXPIRES", "ON EXPIRY"]);
-    let mut next = Some(first.clone());
-    while let Some(request) = next {
-        let page: OpenReservations = client.call(&request).await?.json()?;
+    let mut pager = Pager::new(first);
+    while let Some(response) = pager.fetch(client).await? {
+        let page: OpenReservations = response.json()?;
         let text = if as_json {
             to_json(&page) + "\n"
         } else {
@@ -129,7 +130,6 @@ async fn print_list(client: &Client, first: Request, as_json: bool) -> Result<Ex
         if !terminal::print(text.as_bytes())? {
             break;
         }
-        next = page.cursor.map(|cursor| first.clone().parameter("cursor", cursor));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -16,6 +16,7 @@ use tallykeep_primitives::time::{Time, parse_anchor};
 use super::plans::collect_changes;
 use super::policy::{CommonArgs, Context};
 
+use crate::pages::Pager;
 use crate::target::parse_segment;
 use crate::terminal::{format_fields, format_table, print_value, sanitize, to_body};
 use crate::{Error, errln, time};
@@ -234,11 +235,10 @@ async fn print_terms(context: &Context, request: Request) -> Result<ExitCode, Er
 
 async fn print_list(context: &Context, type_: &str) -> Result<ExitCode, Error> {
     let first = Request::get(["admin", "policies", type_, "terms"]);
-    let mut all: TermsPage = context.call(first.clone()).await?;
-    while let Some(cursor) = all.cursor.take() {
-        let next: TermsPage = context.call(first.clone().parameter("cursor", cursor)).await?;
-        all.identifiers.extend(next.identifiers);
-        all.cursor = next.cursor;
+    let mut pager = Pager::new(first.parameters([("binding", context.binding.clone())]));
+    let mut all = TermsPage { identifiers: Vec::new(), cursor: None };
+    while let Some(response) = pager.fetch(&context.client).await? {
+        all.identifiers.extend(response.json::<TermsPage>()?.identifiers);
     }
     let rows = all.identifiers.iter().map(|IdentifierTerms { identifier, terms }| {
         let terms =

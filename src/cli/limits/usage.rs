@@ -13,6 +13,7 @@ use tallykeep_primitives::spreadsheet::{Cell, format_csv};
 
 use crate::audit::query::warn_if_partial;
 use crate::bounds::COMMAND_TIMEOUT;
+use crate::pages::Pager;
 use crate::terminal::{self, Table, sanitize, to_json};
 use crate::{CsvOptions, Endpoints, Error, time};
 
@@ -130,18 +131,16 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let bounds = args.since.into_iter().chain(args.until);
     let first = bounds.fold(first, |request, (name, value)| request.parameter(name, value));
     let mut table = Table::default();
-    let mut next = Some(first.clone());
+    let mut pager = Pager::new(first);
     let columns =
         if args.by_day { "type,identifier,limit,date,total" } else { UsagePeriod::COLUMNS };
     let mut header = Some(columns.split(','));
-    while let Some(request) = next {
-        let response = client.call(&request).await?;
+    while let Some(response) = pager.fetch(&client).await? {
         let UsagePage { periods, cursor } = response.json()?;
         if cursor.is_none() {
             let parse_header = |name| response.header(name)?.parse().ok();
             warn_if_partial(parse_header("x-expired-until"), parse_header("x-archived-until"));
         }
-        next = cursor.map(|cursor| first.clone().parameter("cursor", cursor));
         if let Some(dir) = &args.receipts {
             for path in periods.iter().flat_map(|period| &period.receipts) {
                 save_receipt(&client, path, dir).await?;
