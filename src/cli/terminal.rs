@@ -197,6 +197,14 @@ pub(super) fn to_json(value: &impl Serialize) -> String {
         .expect("these types have only string keys, so they serialize to JSON")
 }
 
+/// The option `--json`.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct Output {
+    /// Print the result as JSON.
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+}
+
 /// Prints `value` as one line of JSON if `as_json` is set, and otherwise prints `text`.
 pub(super) fn print_value(value: &impl Serialize, as_json: bool, text: &str) {
     if as_json { outln!("{}", to_json(value)) } else { out!("{text}") }

@@ -14,7 +14,7 @@ use super::filters::ReadConditions;
 use super::query::warn_if_partial;
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::{self, format_table, to_json};
+use crate::terminal::{self, Output, format_table, to_json};
 use crate::{Error, time};
 
 /// Arguments of `tallykeep count`.
@@ -26,9 +26,8 @@ pub struct Args {
     /// Group the counts by intervals of this length, such as `1h` or `1d`. Days start at midnight UTC.
     #[arg(long, value_name = "DURATION", value_parser = crate::parse_duration)]
     interval: Option<Duration>,
-    /// Print the counts as JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// Restricts the command to one shard. By default, all shards are read.
     #[command(flatten)]
     target: Target,
@@ -49,7 +48,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     warn_if_partial(all.expired_until, all.archived_until);
     let rows = all.counts.iter().map(format_row);
     let text = match (args.interval, &args.by) {
-        _ if args.json => to_json(&all) + "\n",
+        _ if args.output.json => to_json(&all) + "\n",
         (None, None) => format!("{}\n", all.total),
         (None, Some(_)) => {
             format_table(["VALUE", "COUNT"], rows.map(|[_, value, count]| [value, count]))

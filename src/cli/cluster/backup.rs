@@ -21,7 +21,7 @@ use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
 use tallykeep_runtime::partial::{PartialFile, check_overwrite};
 
 use crate::bounds::COMMAND_TIMEOUT;
-use crate::terminal::{progress_bar, sanitize, to_json};
+use crate::terminal::{Output, progress_bar, sanitize, to_json};
 use crate::{Endpoints, Error, outln};
 
 /// Arguments of `tallykeep backup`.
@@ -32,9 +32,8 @@ pub struct Args {
     /// Replace the file if it exists.
     #[arg(long)]
     pub force: bool,
-    /// Print the summary as JSON.
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    output: Output,
     /// The nodes to query. The first available node creates the backup.
     #[command(flatten)]
     pub endpoints: Endpoints,
@@ -58,7 +57,7 @@ struct Summary<'a> {
 /// If the file already exists or cannot be written, or no node sends a complete backup. The partial file is then
 /// removed.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let Args { file, force, json, endpoints } = args;
+    let Args { file, force, output: Output { json }, endpoints } = args;
     let failed = |source| Error::Write { path: file.clone(), source };
     check_overwrite(&file, force).map_err(failed)?;
     let client = endpoints.client(COMMAND_TIMEOUT)?;

@@ -14,7 +14,7 @@ use tallykeep_primitives::error::Code;
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::cluster::status;
-use crate::terminal::{self, ask_confirmation, format_fields, sanitize, to_json};
+use crate::terminal::{self, Output, ask_confirmation, format_fields, sanitize, to_json};
 use crate::time::DurationMs;
 use crate::{Endpoints, Error, errln};
 
@@ -25,9 +25,8 @@ const PATH: [&str; 2] = ["admin", "settings"];
 pub struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Print the settings as JSON.
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -107,7 +106,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         response = change_settings(&client, set, revision).await?;
     }
     let settings = response.json()?;
-    terminal::print_response(&response, args.json, || format_settings(&settings))?;
+    terminal::print_response(&response, args.output.json, || format_settings(&settings))?;
     status::print_settings_warnings(&client).await;
     Ok(ExitCode::SUCCESS)
 }

@@ -18,7 +18,7 @@ use tallykeep_primitives::scopes::Scopes;
 
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::nodes::build_client;
-use crate::terminal::{format_optional, format_table, print_value, sanitize, to_json};
+use crate::terminal::{Output, format_optional, format_table, print_value, sanitize, to_json};
 use crate::time::LifetimeMs;
 use crate::{Endpoints, Error, err, errln, outln, time, write_error};
 
@@ -31,9 +31,8 @@ const SECRET_MODE: u32 = 0o600;
 pub struct Args {
     #[command(subcommand)]
     command: Command,
-    /// Print the result as JSON.
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// The nodes to send requests to.
     #[command(flatten)]
     endpoints: Endpoints,
@@ -110,7 +109,7 @@ struct Create {
 /// # Errors
 /// If the cluster rejects the request, no node responds in time, or a file cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let Args { command, json: as_json, endpoints } = args;
+    let Args { command, output: Output { json: as_json }, endpoints } = args;
     if let Command::Operator { file } = &command {
         return create_operator_token(file).map(|()| ExitCode::SUCCESS);
     }

@@ -16,7 +16,7 @@ use tallykeep_primitives::usage::Returned;
 
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::{format_fields, format_optional, format_table, to_body};
+use crate::terminal::{Output, format_fields, format_optional, format_table, to_body};
 use crate::{Error, errln, exit, terminal, time};
 
 /// Arguments of `tallykeep check`.
@@ -105,9 +105,8 @@ struct Limiter {
     /// By default, each run uses a new key, which covers its own retries. A denied check is not stored under the key.
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
-    /// Print the node's response as JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// Selects the limiter explicitly, instead of by type and identifier.
     #[command(flatten)]
     target: Target,
@@ -137,7 +136,7 @@ impl Limiter {
 /// If the cluster rejects the check, or no node responds in time.
 pub async fn check(args: Check) -> Result<ExitCode, Error> {
     let response = send_check(&args, "check", json!({})).await?;
-    print_decision(&response, args.limiter.json, None)
+    print_decision(&response, args.limiter.output.json, None)
 }
 
 /// Counts a request even if it exceeds its limits, and prints the remaining capacity.
@@ -146,7 +145,7 @@ pub async fn check(args: Check) -> Result<ExitCode, Error> {
 /// See [`check`].
 pub async fn charge(Charge { check, time }: Charge) -> Result<ExitCode, Error> {
     let response = send_check(&check, "charge", json!({"time": time})).await?;
-    print_decision(&response, check.limiter.json, None)
+    print_decision(&response, check.limiter.output.json, None)
 }
 
 /// Reserves requests, and prints the decision and the reservation. The exit codes are those of [`check`].
@@ -159,7 +158,7 @@ pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let body = json!({"ttlMs": ttl.map(|ttl| ttl.0), "onExpiry": on_expiry});
     let response = send_check(&check, "reserve", body).await?;
     let reservation = response.reservation_id().map(|_| response.json()).transpose()?;
-    print_decision(&response, check.limiter.json, reservation)
+    print_decision(&response, check.limiter.output.json, reservation)
 }
 
 /// Adds the limits and the cost of a check to `body`, and posts it to `endpoint`.
@@ -205,7 +204,7 @@ pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
     for (name, returned) in metered {
         text += &format!("{}: {}\n", terminal::sanitize(&name), format_returned(returned));
     }
-    terminal::print_response(&response, limiter.json, || text)?;
+    terminal::print_response(&response, limiter.output.json, || text)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -231,7 +230,7 @@ pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
     response.json::<IgnoredAny>()?;
     let existed = response.existed() != Some(false);
     let text = if existed { "reset\n" } else { "" };
-    terminal::print_response(&response, args.limiter.json, || text.to_owned())?;
+    terminal::print_response(&response, args.limiter.output.json, || text.to_owned())?;
     if !existed {
         errln!(
             "tallykeep: nothing was reset, because this limiter has no count. Check the identifier and --type: \

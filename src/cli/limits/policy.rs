@@ -15,7 +15,7 @@ use tallykeep_primitives::limit::{Limit, Limits};
 use super::envoy::{EnvoyImport, format_change};
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::target::parse_segment;
-use crate::terminal::{format_table, print_value, sanitize, to_json};
+use crate::terminal::{Output, format_table, print_value, sanitize, to_json};
 use crate::{Endpoints, Error, exit};
 use crate::{errln, outln, read_file};
 
@@ -36,9 +36,8 @@ pub(super) struct CommonArgs {
     /// By default, it is the binding that /check uses.
     #[arg(long, global = true, value_name = "BINDING")]
     binding: Option<String>,
-    /// Print the result as JSON.
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// The nodes to send requests to.
     #[command(flatten)]
     endpoints: Endpoints,
@@ -166,7 +165,7 @@ pub(super) struct Context {
 impl CommonArgs {
     pub(super) fn connect(self) -> Result<Context, Error> {
         let client = self.endpoints.client(COMMAND_TIMEOUT)?;
-        Ok(Context { client, binding: self.binding, as_json: self.json })
+        Ok(Context { client, binding: self.binding, as_json: self.output.json })
     }
 }
 

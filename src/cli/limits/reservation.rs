@@ -13,7 +13,7 @@ use tallykeep_primitives::cost::Cost;
 use crate::nodes::Nodes;
 use crate::pages::Pager;
 use crate::target::{Target, parse_segment};
-use crate::terminal::{Table, to_body, to_json};
+use crate::terminal::{Output, Table, to_body, to_json};
 use crate::{Error, terminal, time};
 
 /// Arguments of `tallykeep reservation`.
@@ -21,9 +21,8 @@ use crate::{Error, terminal, time};
 pub struct Args {
     #[command(subcommand)]
     command: Command,
-    /// Print the node's response as JSON.
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: Output,
     /// The nodes to send the request to.
     #[command(flatten)]
     nodes: Nodes,
@@ -83,7 +82,7 @@ struct ReservationArgs {
 /// # Errors
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let Args { command, json, nodes } = args;
+    let Args { command, output: Output { json }, nodes } = args;
     let post = |which: ReservationArgs, what: &str, body: serde_json::Value| {
         let path = ["reservations", &which.reservation, what];
         // These requests are idempotent.

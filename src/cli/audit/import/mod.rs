@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
 
 use crate::bounds::{IMPORT_BATCH_BYTES, IMPORT_SORT_BYTES, IMPORT_TIMEOUT};
-use crate::terminal::{open_input, print_summary, progress_bar};
+use crate::terminal::{Output, open_input, print_summary, progress_bar};
 use crate::{CsvEscape, Endpoints, Error, exit};
 
 pub use rows::Format;
@@ -64,9 +64,8 @@ pub struct Args {
     /// Show the result that the import would have, without importing anything.
     #[arg(long)]
     pub dry_run: bool,
-    /// Print the summary as JSON.
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    output: Output,
     /// The nodes to send the entries to. Any available node accepts them.
     #[command(flatten)]
     pub endpoints: Endpoints,
@@ -107,7 +106,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
     }
     let summary = sender.summary.finish(&args, start.elapsed());
-    print_summary(&summary, args.json)?;
+    print_summary(&summary, args.output.json)?;
     Ok(exit::from_success(summary.is_complete))
 }
 

@@ -18,7 +18,7 @@ use tallykeep_client::Client;
 
 use crate::bounds::{CLIENT_RETRY_INTERVAL, PEERS_NOTICE_TIMEOUT, STATUS_TIMEOUT};
 use crate::nodes::build_client;
-use crate::terminal::{print_summary, sanitize};
+use crate::terminal::{Output, print_summary, sanitize};
 use crate::{Endpoints, Error, errln, exit, time};
 use diagnose::{Context, diagnose};
 use probe::{Failure, Probe};
@@ -35,9 +35,8 @@ pub struct Args {
     /// The exit code is then 0 if they are ready, regardless of other problems. No token is required.
     #[arg(long, value_name = "DURATION", value_parser = time::parse_duration)]
     pub wait_ready: Option<Duration>,
-    /// Print the report as JSON.
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    output: Output,
 }
 
 /// Prints the report, and returns the exit code: see [`exit_code`].
@@ -75,7 +74,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         probes.extend(probe::query_other_members(&connection, &probes).await?);
     }
     let report = diagnose(&probes, context());
-    print_summary(&report, args.json)?;
+    print_summary(&report, args.output.json)?;
     Ok(ExitCode::from(exit_code(&probes, &report, is_waiting)))
 }
 
