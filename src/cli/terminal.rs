@@ -177,7 +177,8 @@ pub fn check_output(code: ExitCode) -> ExitCode {
     if code == ExitCode::SUCCESS { error.exit_code() } else { code }
 }
 
-/// Serializes the body of a request, and omits its null fields at any depth, which stand for omitted options.
+/// Serializes the body of a request, and omits its null fields at any depth, which stand for omitted options. Types
+/// that nodes also encode in binary cannot omit them with `skip_serializing_if`.
 pub(crate) fn to_body(value: &impl Serialize) -> String {
     fn omit_nulls(value: &mut serde_json::Value) {
         if let Some(fields) = value.as_object_mut() {

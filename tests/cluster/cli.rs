@@ -65,9 +65,10 @@ async fn client_commands_apply_each_check_once_and_return_logged_entries_unalter
 
 async fn rejections_by_the_cluster_are_reported(cluster: &TestCluster) {
     let long = "x".repeat(600);
+    let (code, _, stderr) = tallykeep(cluster, &[1], &["check", &long, "--limit", "1/1s"]).await;
+    assert_eq!(code, Some(2), "an invalid name is not sent: {stderr}");
     for (arguments, reason) in [
-        (&["check", &long, "--limit", "1/1s"][..], "identifier: "),
-        (&["log", "--type", "", "--action", "a"], "type must"),
+        (&["log", "--type", "", "--action", "a"][..], "type must"),
         (
             &["query", "--since", "20000000002", "--until", "20000000001"],
             "startTime 20000000002 is after endTime 20000000001",

@@ -36,7 +36,7 @@ pub struct Check {
 }
 
 /// The body of `/charge`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"identifier": "user-123", "type": "wix", "cost": 1800}))]
 pub struct Charge {
     /// The subject whose requests are counted, as in `/check`.
@@ -57,7 +57,7 @@ pub struct Charge {
 }
 
 /// The body of `/reset`. Unknown fields are rejected if it has a `type` or a `limit`, but no `config`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"identifier": "user-123", "type": "wix"}))]
 pub struct Reset {
     /// The identifier whose count is reset.
@@ -270,7 +270,7 @@ pub struct AtomicDecision {
 }
 
 /// The body of `/reserve`: a check, or several in `checks`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({
     "identifier": "user-123", "cost": 4000, "ttlMs": 30000, "config": {"requests": 100_000, "windowMs": 60000},
@@ -374,7 +374,7 @@ pub enum SettleResult {
 }
 
 /// The body of `/reservations/{reservation}/commit`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"cost": 1800}))]
 pub struct Commit {
     /// The actual cost of the request; by default the reserved cost. A JSON object specifies a cost for each limit
@@ -387,7 +387,7 @@ pub struct Commit {
 }
 
 /// The body of `/reservations/{reservation}/extend`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"ttlMs": 30000}))]
 pub struct Extend {

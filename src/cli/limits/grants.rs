@@ -2,11 +2,10 @@
 
 use std::process::ExitCode;
 
-use serde_json::json;
-
-use tallykeep_api_types::{Grants, IdentifierGrant};
+use tallykeep_api_types::{Grants, IdentifierGrant, NewGrant, Revocation};
 use tallykeep_client::{Client, Request};
-use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
+use tallykeep_primitives::bounded::{Integer, Name, Requests, TimeMs};
+use tallykeep_primitives::bounds::{REQUESTS_MAX, USAGE_LIMIT_MAX};
 use tallykeep_primitives::spreadsheet::Cell;
 use tallykeep_primitives::usage::Grant;
 
@@ -41,17 +40,17 @@ enum Command {
     /// Give an identifier credits. Repeating the command with the same id changes nothing.
     Create {
         /// The policy's type.
-        r#type: String,
+        r#type: Name,
         /// The identifier that gets the credits.
-        identifier: String,
+        identifier: Name,
         /// The name of a metered limit with a calendar period.
         #[arg(value_name = "LIMIT_NAME")]
-        limit: String,
+        limit: Name,
         /// The number of credits.
-        amount: u64,
+        amount: Integer<1, REQUESTS_MAX>,
         /// An id for the grant, such as that of the payment.
         #[arg(long = "grant-id", value_name = "ID")]
-        id: String,
+        id: Name,
         /// When unused credits expire. By default, they never do.
         ///
         /// The time is a duration from now (`30d`), the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
@@ -63,15 +62,15 @@ enum Command {
     /// Revoke a grant, wholly or in part. Credits that were already used cannot be removed.
     Revoke {
         /// The policy's type.
-        r#type: String,
+        r#type: Name,
         /// The identifier that has the grant.
-        identifier: String,
+        identifier: Name,
         /// The grant's id.
         #[arg(long = "grant-id", value_name = "ID")]
-        id: String,
+        id: Name,
         /// The grant's new amount. The default is 0, which revokes the whole grant.
         #[arg(long)]
-        amount: Option<u64>,
+        amount: Option<Requests>,
     },
 }
 
@@ -95,18 +94,17 @@ struct List {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let mut requested_expiry = None;
-    let request = match &args.command {
+    let request = match args.command.clone() {
         Command::Create { r#type, identifier, limit, amount, id, expires } => {
-            let expires = time::resolve_future(&client, *expires).await?;
+            let expires = time::resolve_future(&client, expires).await?;
             requested_expiry = Some(expires);
-            let body = json!({"type": r#type, "identifier": identifier, "id": id, "limit": limit, "amount": amount,
-                "expiresTime": expires});
+            let expires_time = expires.map(TimeMs::new).transpose().map_err(Error::Rejected)?;
+            let body = NewGrant { r#type, identifier, id, limit, amount, expires_time };
             Request::post(["grants"], to_body(&body)).repeatable()
         }
-        Command::List(list) => return print_list(&client, list, &args).await,
+        Command::List(list) => return print_list(&client, &list, &args).await,
         Command::Revoke { r#type, identifier, id, amount } => {
-            let body =
-                json!({"type": r#type, "identifier": identifier, "id": id, "amount": amount});
+            let body = Revocation { r#type, identifier, id, amount };
             Request::post(["grants", "revoke"], to_body(&body)).repeatable()
         }
     };

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use tallykeep_api_types::{RefundResponse, Reservation};
+use tallykeep_api_types::{self as api, RefundResponse, Reservation};
 use tallykeep_client::{Decision, Request, Response};
-use tallykeep_primitives::bounded::TtlMs;
+use tallykeep_primitives::bounded::{Name, TimeMs, TtlMs};
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
 
@@ -89,17 +89,17 @@ pub struct Reset {
     limiter: Limiter,
     /// Reset only the unmetered limit with this name.
     #[arg(long = "limit-name", value_name = "NAME")]
-    limit: Option<String>,
+    limit: Option<Name>,
 }
 
 /// Arguments that select a limiter and control how the request is sent.
 #[derive(Clone, Debug, clap::Args)]
 struct Limiter {
     /// The identifier whose requests are counted, such as a user's id.
-    identifier: String,
+    identifier: Name,
     /// The limiter's type.
     #[arg(long = "type", value_name = "TYPE")]
-    kind: Option<String>,
+    kind: Option<Name>,
     /// Idempotency key, to change the count only once if you repeat the command.
     ///
     /// By default, each run uses a new key, which covers its own retries. A denied check is not stored under the key.
@@ -115,15 +115,17 @@ struct Limiter {
     nodes: Nodes,
 }
 
+impl Check {
+    fn to_api(&self) -> Result<api::Check, Error> {
+        let Self { limiter, limits, cost } = self.clone();
+        let config = (!limits.is_empty()).then(|| Limits::new(limits));
+        let config = config.transpose().map_err(Error::Rejected)?;
+        Ok(api::Check { identifier: limiter.identifier, r#type: limiter.kind, config, cost })
+    }
+}
+
 impl Limiter {
-    /// Adds the identifier and the type to the JSON object `body`, and posts it to `endpoint`.
-    async fn post(&self, endpoint: &str, mut body: Value) -> Result<Response, Error> {
-        body["identifier"] = json!(self.identifier);
-        body["type"] = json!(self.kind);
-        if let Some(at_ms) = body["time"].as_u64() {
-            errln!("The time of the usage is {}.", time::format_millis(at_ms));
-        }
-        let body = to_body(&body);
+    async fn post(&self, endpoint: &str, body: String) -> Result<Response, Error> {
         let client = self.nodes.client_with_key(self.idempotency_key.as_ref())?;
         Ok(client.call(&self.target.route(Request::post([endpoint], body))).await?)
     }
@@ -135,7 +137,7 @@ impl Limiter {
 /// # Errors
 /// If the cluster rejects the check, or no node responds in time.
 pub async fn check(args: Check) -> Result<ExitCode, Error> {
-    let response = send_check(&args, "check", json!({})).await?;
+    let response = args.limiter.post("check", to_body(&args.to_api()?)).await?;
     print_decision(&response, args.limiter.output.json, None)
 }
 
@@ -144,7 +146,10 @@ pub async fn check(args: Check) -> Result<ExitCode, Error> {
 /// # Errors
 /// See [`check`].
 pub async fn charge(Charge { check, time }: Charge) -> Result<ExitCode, Error> {
-    let response = send_check(&check, "charge", json!({"time": time})).await?;
+    let api::Check { identifier, r#type, config, cost } = check.to_api()?;
+    let time = time.map(announce_time).transpose()?;
+    let body = api::Charge { identifier, r#type, config, cost, time };
+    let response = check.limiter.post("charge", to_body(&body)).await?;
     print_decision(&response, check.limiter.output.json, None)
 }
 
@@ -155,19 +160,19 @@ pub async fn charge(Charge { check, time }: Charge) -> Result<ExitCode, Error> {
 pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let Reserve { check, ttl, charge_on_expiry } = args;
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
-    let body = json!({"ttlMs": ttl.map(|ttl| ttl.0), "onExpiry": on_expiry});
-    let response = send_check(&check, "reserve", body).await?;
+    let api::Check { identifier, r#type, config, cost } = check.to_api()?;
+    let identifier = Some(identifier);
+    let ttl_ms = ttl.map(|ttl| ttl.0);
+    let body = api::Reserve { identifier, r#type, config, cost, checks: None, ttl_ms, on_expiry };
+    let response = check.limiter.post("reserve", to_body(&body)).await?;
     let reservation = response.reservation_id().map(|_| response.json()).transpose()?;
     print_decision(&response, check.limiter.output.json, reservation)
 }
 
-/// Adds the limits and the cost of a check to `body`, and posts it to `endpoint`.
-async fn send_check(args: &Check, endpoint: &str, mut body: Value) -> Result<Response, Error> {
-    let Check { limiter, limits, cost } = args.clone();
-    let config = (!limits.is_empty()).then(|| Limits::new(limits));
-    body["config"] = json!(config.transpose().map_err(Error::Rejected)?);
-    body["cost"] = json!(cost);
-    limiter.post(endpoint, body).await
+/// Prints how `--time` was understood, and checks its bounds.
+fn announce_time(at_ms: u64) -> Result<TimeMs, Error> {
+    errln!("The time of the usage is {}.", time::format_millis(at_ms));
+    TimeMs::new(at_ms).map_err(Error::Rejected)
 }
 
 /// Prints the decision in `response`, and its reservation, if it has one.
@@ -191,7 +196,10 @@ fn print_decision(
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
     let Refund { limiter, amount, time } = args;
-    let response = limiter.post("refund", json!({"amount": amount, "time": time})).await?;
+    let Limiter { identifier, kind, .. } = limiter.clone();
+    let time = time.map(announce_time).transpose()?;
+    let body = api::Refund { identifier, r#type: kind, amount, time };
+    let response = limiter.post("refund", to_body(&body)).await?;
     let RefundResponse { refunded, unmatched, metered } = response.json()?;
     let mut text = match &unmatched[..] {
         [] => format!("refunded {refunded}\n"),
@@ -226,7 +234,9 @@ fn format_returned(returned: Returned) -> String {
 /// # Errors
 /// See [`refund`].
 pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
-    let response = args.limiter.post("reset", json!({"limit": args.limit})).await?;
+    let Limiter { identifier, kind, .. } = args.limiter.clone();
+    let body = api::Reset { identifier, r#type: kind, limit: args.limit, config: None };
+    let response = args.limiter.post("reset", to_body(&body)).await?;
     response.json::<IgnoredAny>()?;
     let existed = response.existed() != Some(false);
     let text = if existed { "reset\n" } else { "" };

@@ -2,9 +2,7 @@
 
 use std::process::ExitCode;
 
-use serde_json::json;
-
-use tallykeep_api_types::{OpenReservation, OpenReservations, Reservation};
+use tallykeep_api_types::{self as api, OpenReservation, OpenReservations, Reservation};
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounded::TtlMs;
 use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
@@ -83,10 +81,10 @@ struct ReservationArgs {
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let Args { command, output: Output { json }, nodes } = args;
-    let post = |which: ReservationArgs, what: &str, body: serde_json::Value| {
+    let post = |which: ReservationArgs, what: &str, body: String| {
         let path = ["reservations", &which.reservation, what];
         // These requests are idempotent.
-        which.target.route(Request::post(path, to_body(&body)).repeatable())
+        which.target.route(Request::post(path, body).repeatable())
     };
     let request = match command {
         Command::List { r#type, identifier, binding } => {
@@ -104,10 +102,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             which.target.route(Request::get(["reservations", &which.reservation]))
         }
         Command::Commit { which, cost, failed } => {
-            post(which, "commit", json!({"cost": cost, "failed": failed}))
+            post(which, "commit", to_body(&api::Commit { cost, failed }))
         }
-        Command::Release(which) => post(which, "release", json!({})),
-        Command::Extend { which, ttl } => post(which, "extend", json!({"ttlMs": ttl.0})),
+        Command::Release(which) => post(which, "release", "{}".to_owned()),
+        Command::Extend { which, ttl } => {
+            post(which, "extend", to_body(&api::Extend { ttl_ms: Some(ttl.0) }))
+        }
     };
     let response = nodes.client()?.call(&request).await?;
     let reservation: Reservation = response.json()?;
