@@ -1,5 +1,6 @@
 //! `tallykeep terms`: manages an identifier's plan, overrides, block and billing period.
 
+use std::mem;
 use std::process::ExitCode;
 
 use clap::ArgGroup;
@@ -18,7 +19,7 @@ use super::policy::{CommonArgs, Context};
 
 use crate::pages::Pager;
 use crate::target::parse_segment;
-use crate::terminal::{format_fields, format_table, print_value, sanitize, to_body};
+use crate::terminal::{self, Table, format_fields, print_value, sanitize, to_body, to_json};
 use crate::{Error, errln, time};
 
 /// Arguments of `tallykeep terms`.
@@ -236,17 +237,32 @@ async fn print_terms(context: &Context, request: Request) -> Result<ExitCode, Er
 async fn print_list(context: &Context, type_: &str) -> Result<ExitCode, Error> {
     let first = Request::get(["admin", "policies", type_, "terms"]);
     let mut pager = Pager::new(first.parameters([("binding", context.binding.clone())]));
-    let mut all = TermsPage { identifiers: Vec::new(), cursor: None };
+    let mut table = Table::new(&["IDENTIFIER", "TERMS"]);
+    // The JSON is one document, which is printed in parts because it can contain millions of identifiers.
+    let mut opening = r#"{"identifiers":["#;
+    let mut separator = "";
     while let Some(response) = pager.fetch(&context.client).await? {
-        all.identifiers.extend(response.json::<TermsPage>()?.identifiers);
+        let TermsPage { identifiers, cursor } = response.json()?;
+        let text = if context.as_json {
+            let mut text = mem::take(&mut opening).to_owned();
+            for entry in &identifiers {
+                text += mem::replace(&mut separator, ",");
+                text += &to_json(entry);
+            }
+            if cursor.is_none() { text + "]}\n" } else { text }
+        } else {
+            table.format_rows(identifiers.into_iter().map(to_row))
+        };
+        if !terminal::print(text.as_bytes())? {
+            break;
+        }
     }
-    let rows = all.identifiers.iter().map(|IdentifierTerms { identifier, terms }| {
-        let terms =
-            describe_terms(terms).into_iter().map(|(kind, value)| format!("{kind} {value}"));
-        [identifier.clone(), Vec::from_iter(terms).join("; ")]
-    });
-    print_value(&all, context.as_json, &format_table(["IDENTIFIER", "TERMS"], rows));
     Ok(ExitCode::SUCCESS)
+}
+
+fn to_row(IdentifierTerms { identifier, terms }: IdentifierTerms) -> [String; 2] {
+    let terms = describe_terms(&terms).into_iter().map(|(kind, value)| format!("{kind} {value}"));
+    [identifier, Vec::from_iter(terms).join("; ")]
 }
 
 /// Returns the kind and the value of each term that is set.

@@ -253,6 +253,10 @@ async fn terms_command_changes_one_customer_setting_without_affecting_the_others
         run("terms list api").await,
         "IDENTIFIER  TERMS\nacme        plan pro; override 1h=70 until removed\n"
     );
+    run("terms plan api globex pro").await;
+    let listed: serde_json::Value = run("terms list api --json").await.parse().unwrap();
+    assert_eq!(listed["identifiers"][1]["identifier"], "globex");
+    run("terms remove api globex --plan").await;
     assert_eq!(run("plans delete api free").await, "the plan \"free\" is removed\n");
 
     let before_ms = now_ms(cluster.api()).await;
