@@ -19,9 +19,18 @@ pub(crate) struct CatchUps {
     by_node: BTreeMap<u64, CatchUp>,
 }
 
+/// How much of which snapshot a follower has stored.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct CopyPosition {
+    pub(crate) snapshot_index: u64,
+    pub(crate) stored_bytes: u64,
+}
+
 struct CatchUp {
     /// The index of the last entry that the follower has stored.
     index: u64,
+    /// The furthest position that a transfer has reached.
+    copied: CopyPosition,
     began: Instant,
     advanced: Instant,
     responded: Instant,
@@ -29,16 +38,20 @@ struct CatchUp {
 
 impl CatchUp {
     /// Returns true if the follower has been silent for longer than it had been catching up, or than [`SILENCE_MAX`]. So
-    /// a brief outage does not waste hours of copying, and a node that lags only because it died is not awaited.
+    /// a few lost replies do not waste hours of copying, and a node that lags only because it died is not awaited.
     fn is_dead(&self, now: Instant) -> bool {
         now - self.responded > SILENCE_MAX.min(self.responded - self.began)
     }
 }
 
 impl CatchUps {
-    /// Records that `node` has stored a chunk of a snapshot.
-    pub(crate) fn record_chunk(&mut self, node: u64, now: Instant) {
-        if let Some(catch_up) = self.by_node.get_mut(&node) {
+    /// Records that `node` has stored a chunk of a snapshot. A repeated chunk is no progress, or a transfer that always
+    /// fails would fill the disk.
+    pub(crate) fn record_chunk(&mut self, node: u64, copied: CopyPosition, now: Instant) {
+        if let Some(catch_up) = self.by_node.get_mut(&node)
+            && copied > catch_up.copied
+        {
+            catch_up.copied = copied;
             catch_up.advanced = now;
         }
     }
@@ -51,7 +64,8 @@ impl CatchUps {
         now: Instant,
     ) -> Option<u64> {
         for (&node, &index) in lagging.iter().filter(|(node, _)| responsive.contains(node)) {
-            let new = CatchUp { index, began: now, advanced: now, responded: now };
+            let copied = CopyPosition::default();
+            let new = CatchUp { index, copied, began: now, advanced: now, responded: now };
             let catch_up = self.by_node.entry(node).or_insert(new);
             catch_up.responded = now;
             if catch_up.index != index {
@@ -76,8 +90,8 @@ mod tests {
         let mut catch_ups = CatchUps::default();
         let mut now = Instant::now();
         let responsive = BTreeSet::from([3]);
-        for _ in 0..100 {
-            catch_ups.record_chunk(3, now);
+        for stored_bytes in 0..100 {
+            catch_ups.record_chunk(3, CopyPosition { snapshot_index: 1, stored_bytes }, now);
             now += STALLED_AFTER - SECOND;
             assert_eq!(catch_ups.update(&[(3, 0)].into(), &responsive, now), Some(3));
         }
@@ -91,6 +105,20 @@ mod tests {
         }
         assert_eq!(catch_ups.update(&[(3, 101)].into(), &responsive, now), Some(3), "it resumed");
         assert_eq!(catch_ups.update(&[].into(), &responsive, now), None, "it caught up");
+    }
+
+    #[test]
+    fn a_copy_that_starts_again_is_awaited_only_with_a_newer_snapshot() {
+        let mut catch_ups = CatchUps::default();
+        let mut now = Instant::now();
+        catch_ups.update(&[(3, 0)].into(), &[3].into(), now);
+        for (snapshot_index, stored_bytes, awaited) in
+            [(1, 9, Some(3)), (1, 9, None), (2, 1, Some(3))]
+        {
+            now += STALLED_AFTER;
+            catch_ups.record_chunk(3, CopyPosition { snapshot_index, stored_bytes }, now);
+            assert_eq!(catch_ups.update(&[(3, 0)].into(), &[3].into(), now), awaited);
+        }
     }
 
     #[test]

@@ -32,7 +32,7 @@ use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::log_throttle::LogThrottle;
 
 use super::apply::Progress;
-use super::catch_up::CatchUps;
+use super::catch_up::{CatchUps, CopyPosition};
 use super::snapshot::{EndSnapshot, Handle};
 use crate::bounds::COMMIT_UPDATE_DELAY;
 use crate::calls::{APPEND, PRE_VOTE, SNAPSHOT_END, TRANSFER_LEADER, VOTE};
@@ -326,15 +326,19 @@ impl NetSnapshot<TypeConfig> for PeerClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let corruption = &self.network.corruption;
         let mut progress = self.network.progress.clone();
+        let included = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         let send = async {
             // A snapshot would replace entries that only this peer has.
             self.network.check_same_history(self.id, &self.link).await?;
             let vote = vote.into();
             let handle = &snapshot.snapshot;
-            let on_chunk = || self.network.catch_ups.lock().record_chunk(self.id, Instant::now());
+            let mut copied = CopyPosition { snapshot_index: included, stored_bytes: 0 };
+            let on_chunk = |bytes| {
+                copied.stored_bytes += bytes;
+                self.network.catch_ups.lock().record_chunk(self.id, copied, Instant::now());
+            };
             snapshot::send(&self.link, vote, handle, &mut progress, corruption, on_chunk).await
         };
-        let included = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         let send_and_install = async {
             tokio::select! {
                 biased;

@@ -120,14 +120,14 @@ pub struct EndSnapshot {
 
 /// Sends the files of a snapshot over `link`. The transfer is throttled while this node applies entries, because
 /// requests need the same CPUs and disks. The log keeps the entries that follow the snapshot: see `compact.rs`.
-/// Calls `on_chunk` whenever the receiver has stored a chunk.
+/// Calls `on_chunk` with the size in bytes of each chunk that the receiver has stored.
 pub(crate) async fn send(
     link: &Link,
     vote: Vote,
     snapshot: &Handle,
     progress: &mut watch::Receiver<Progress>,
     corruption: &CorruptionMonitor,
-    on_chunk: impl Fn(),
+    mut on_chunk: impl FnMut(u64),
 ) -> io::Result<()> {
     let manifest = snapshot.manifest().clone();
     let begin = BeginSnapshot { vote, manifest: manifest.clone() };
@@ -147,7 +147,7 @@ pub(crate) async fn send(
             let sent = bytes.len() as u64;
             let chunk = Chunk { file: file.name.clone(), offset, bytes };
             link.call(SNAPSHOT_CHUNK, &chunk).await?;
-            on_chunk();
+            on_chunk(sent);
             offset += sent;
             if progress.has_changed().is_ok_and(|has_changed| has_changed) {
                 progress.mark_unchanged();
