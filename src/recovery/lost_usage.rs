@@ -82,9 +82,9 @@ impl LostUsage {
         }
         let mut lost = Self::default();
         // The old data comes last, so that each period gets the end that it had last.
-        lost.add_unlogged_sums(start, -1)?;
+        lost.add_unlogged_sums(start, old, -1)?;
         lost.add_new_entries(old, start, on_loss);
-        lost.add_unlogged_sums(old, 1)?;
+        lost.add_unlogged_sums(old, start, 1)?;
         lost.periods.retain(|_, change| change.difference != 0 || change.is_closed);
         Ok(lost)
     }
@@ -134,10 +134,11 @@ impl LostUsage {
         file.sync_all()
     }
 
-    /// Adds `sign` times the sums that the accounts in `data` have not written to the usage log yet.
-    fn add_unlogged_sums(&mut self, data: &Salvage, sign: i64) -> io::Result<()> {
+    /// Adds `sign` times the sums that the accounts in `data` have not written to the usage log yet. Accounts that are
+    /// equal in `other` would cancel out, and are skipped, so that idle customers need no memory.
+    fn add_unlogged_sums(&mut self, data: &Salvage, other: &Salvage, sign: i64) -> io::Result<()> {
         let record = BillingRecord::load(data)?;
-        data.for_each_account(|namespace, identifier, account| {
+        data.for_each_changed_account(other, |namespace, identifier, account| {
             for statement in
                 account.meters.into_iter().flat_map(|meter| meter.into_statements(&record))
             {

@@ -29,7 +29,7 @@ pub struct SalvageReader {
     /// Each copy of the state machine's data that can be opened: first those in `state/`, then the snapshots, then
     /// those whose `MANIFEST` was rebuilt.
     pub bases: Vec<SalvagedState>,
-    /// The readable entries of the Raft log, by index. There may be gaps.
+    /// The readable entries of the Raft log, by index, except those that a fully readable base includes. There may be gaps.
     pub entries: BTreeMap<u64, Vec<u8>>,
     /// The log's record [`Meta::Node`], if it is readable.
     pub node_metadata: Option<Vec<u8>>,
@@ -76,13 +76,17 @@ impl SalvageReader {
         }
         dirs.extend(numbered_dirs(&snapshots, on_loss));
         let bases: Vec<_> = dirs.iter().map(|dir| SalvagedState::open(dir)).collect();
-        remains.read_log(&log, bases.iter().flatten().map(|base| base.next).min(), on_loss);
+        // A log that was kept for a follower may not fit in memory, so the entries that no replay needs are skipped.
+        let newest = bases.iter().flatten().max_by_key(|base| base.next);
+        let first_kept = newest.filter(|base| base.is_readable()).map_or(0, |base| base.next);
+        let oldest_next = bases.iter().flatten().map(|base| base.next).min().unwrap_or(0);
+        remains.read_log(&log, first_kept, oldest_next.max(first_kept), on_loss);
         let mut repaired = Vec::new();
         for (dir, base) in dirs.iter().zip(bases) {
             let next = base.as_ref().map(|base| base.next).ok();
             // A truncated `MANIFEST` is still valid, but lacks the newest tables. That appears as a gap before the log.
             let first = remains.entries.range(next.unwrap_or(0)..).next().map(|(index, _)| *index);
-            if next.is_none() || first > next {
+            if next.is_none() || first > next.max(Some(first_kept)) {
                 let newer = remains.repair_db(dir).and_then(|dir| SalvagedState::open(&dir)).ok();
                 if let Some(newer) = newer.filter(|newer| Some(newer.next) > next) {
                     on_loss(format!(
@@ -98,25 +102,32 @@ impl SalvageReader {
         Ok(remains)
     }
 
-    /// Reads the Raft log in `dir`. If entries from the index `first_needed` on are missing, also searches the raw
-    /// files for them.
-    fn read_log(&mut self, dir: &Path, first_needed: Option<u64>, on_loss: &mut dyn FnMut(String)) {
+    /// Reads the Raft log in `dir` from the index `first_kept` on. If entries from the index `first_needed` on are
+    /// missing, also searches the raw files for them.
+    fn read_log(
+        &mut self,
+        dir: &Path,
+        first_kept: u64,
+        first_needed: u64,
+        on_loss: &mut dyn FnMut(String),
+    ) {
         let read = rocks::open_read_only(&salvage_options(), dir).and_then(|db| {
-            log::salvage_entries(&db, &mut self.entries)?;
+            log::salvage_entries(&db, first_kept, &mut self.entries)?;
             self.node_metadata = log::salvage_meta(&db, dir, Meta::Node);
             log::check_synced_writes(&db, dir)?;
             let unmarked = || files::corruption(dir, "the SYNCED file is missing or corrupt");
             SyncMarker::read(dir)?.map(drop).ok_or_else(unmarked)
         });
-        let indexes = self.entries.range(first_needed.unwrap_or(0)..).map(|(index, _)| *index);
+        let indexes = self.entries.range(first_needed..).map(|(index, _)| *index);
         let end = self.entries.last_key_value().map_or(0, |(last, _)| last + 1);
-        if read.is_ok() && indexes.eq(first_needed.unwrap_or(0)..end) {
+        if read.is_ok() && indexes.eq(first_needed..end) {
             return;
         }
         // Errors of this second attempt are ignored: missing entries are reported as a gap, or as a lost end.
         let mut found = Entries::new();
         let _ = self.repair_db(dir).and_then(|repaired| {
-            log::salvage_entries(&rocks::open_read_only(&salvage_options(), &repaired)?, &mut found)
+            let db = rocks::open_read_only(&salvage_options(), &repaired)?;
+            log::salvage_entries(&db, first_kept, &mut found)
         });
         let mut names = files::list_names(dir).unwrap_or_default();
         names.retain(|name| name.ends_with(".log"));
@@ -129,7 +140,7 @@ impl SalvageReader {
             Ok(()) => found.retain(|index, _| *index < end && !self.entries.contains_key(index)),
             Err(error) => on_loss(format!("possibly the end of the log: {error}")),
         }
-        self.entries.extend(found);
+        self.entries.extend(found.split_off(&first_kept));
     }
 
     /// Rebuilds the `MANIFEST` of the database in `dir` in a scratch directory, from symlinks to its files. Returns the

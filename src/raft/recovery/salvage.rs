@@ -118,17 +118,24 @@ impl<'a> Salvage<'a> {
         Ok(machine.clock().to_unix_ms(machine.steady_ms()))
     }
 
-    /// Calls `visit` with the namespace, the identifier and the contents of each account of metered limits.
+    /// Calls `visit` with the namespace, the identifier and the contents of each account that `other` lacks or that
+    /// differs there.
     ///
     /// # Errors
     /// If an account cannot be read.
-    pub fn for_each_account(
+    pub fn for_each_changed_account(
         &self,
+        other: &Self,
         mut visit: impl FnMut(NamespaceId, &str, Account),
     ) -> io::Result<()> {
         let (from, to) = keys::account_range();
         let mut result = Ok(());
         self.for_each_row(Table::Cell, from, &to, |(key, row)| {
+            match other.get(Table::Cell, &key) {
+                Ok(Some(other_row)) if other_row == row => return,
+                Ok(_) => {}
+                Err(error) => result = Err(error),
+            }
             match (keys::split_account(&key), codec::decode_stored(&row)) {
                 (Some((namespace, _, identifier)), Ok(account)) => {
                     visit(namespace, identifier, account)

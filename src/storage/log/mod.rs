@@ -475,11 +475,15 @@ pub(super) fn check_synced_writes(db: &DB, dir: &Path) -> io::Result<()> {
     Err(corruption(dir, format!("the write-ahead log is corrupt from entry {next} on: {lost}")))
 }
 
-/// Adds the readable entries of a possibly corrupt log to `entries`, keyed by index.
+/// Adds the readable entries of a possibly corrupt log from the index `first` on to `entries`, keyed by index.
 ///
 /// # Errors
 /// If the last entry cannot be read. Corruption elsewhere only leaves a gap.
-pub(super) fn salvage_entries(db: &DB, entries: &mut BTreeMap<u64, Vec<u8>>) -> io::Result<()> {
+pub(super) fn salvage_entries(
+    db: &DB,
+    first: u64,
+    entries: &mut BTreeMap<u64, Vec<u8>>,
+) -> io::Result<()> {
     let Some(family) = db.cf_handle(ENTRIES) else { return Ok(()) };
     // A corrupt block stops an iterator, so the entries after it are read backwards from the end.
     for mode in [IteratorMode::Start, IteratorMode::End] {
@@ -490,7 +494,8 @@ pub(super) fn salvage_entries(db: &DB, entries: &mut BTreeMap<u64, Vec<u8>>) -> 
                 break;
             };
             let index = <[u8; 8]>::try_from(&*key).map(u64::from_be_bytes).ok();
-            entries.extend(index.zip(strip_crc(&key, value.into())));
+            entries
+                .extend(index.filter(|index| *index >= first).zip(strip_crc(&key, value.into())));
         }
         if is_whole {
             break;

@@ -43,6 +43,27 @@ fn all(log: &LogStore) -> Vec<(u64, Vec<u8>)> {
 }
 
 #[test]
+fn salvage_does_not_load_the_entries_that_an_intact_state_includes() {
+    use crate::{SalvageReader, StateOptions, StateStorage, StateStore};
+
+    let dir = TempDir::new().unwrap();
+    crate::prepare_data_dir(dir.path()).unwrap();
+    let log = LogStore::open(&dir.path().join("log"), everything_flushed(), 1 << 20).unwrap();
+    append(&log, entries(0..10)).unwrap();
+    let options = StateOptions {
+        block_cache_bytes: 1 << 20,
+        write_buffer_bytes: 1 << 20,
+        limiter_cache_bytes: 1 << 20,
+    };
+    let state = StateStore::open(&dir.path().join("state"), options).unwrap();
+    state.commit(Default::default(), 6, Vec::new(), None).unwrap();
+    drop((log, state));
+
+    let reader = SalvageReader::open(dir.path(), &mut |loss| panic!("{loss}")).unwrap();
+    assert_eq!(Vec::from_iter(reader.entries), entries(7..10));
+}
+
+#[test]
 fn log_appends_truncations_and_purges_survive_a_restart() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
