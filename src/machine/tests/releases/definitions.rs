@@ -41,8 +41,6 @@ fn read_definition<'a>(lines: &[&'a str]) -> Vec<&'a str> {
 
 fn add_definitions(definitions: &mut Definitions, crate_: &str, source: &str) {
     let source = source.replace("pub(crate) ", "").replace("pub(super) ", "").replace("pub ", "");
-    // SINCE_0_4: a renamed type is compared under its released name.
-    let source = source.replace("RejoinPermit", "Grant");
     let lines = source.lines().map(str::trim).take_while(|line| *line != "mod tests {");
     let lines: Vec<_> = lines.collect();
     for (start, line) in lines.iter().enumerate() {
