@@ -81,8 +81,11 @@ export class Call {
   readonly #request: WireRequest;
   readonly #options: CallOptions;
   readonly #candidates: readonly Candidate[];
-  /** No additional attempt starts before this time. */
-  #hedgeAtMs = () => 0;
+  /**
+   * No additional attempt starts until `delayMs` after the latest attempt was sent or has advanced. This is not a
+   * closure, which V8 would allocate in the old generation, where it would keep each batch alive.
+   */
+  #hedge: { attempt: Attempt; sentAtMs: number; delayMs: number } | undefined;
   #cancelTimer: (() => void) | undefined;
 
   constructor(request: WireRequest, options: CallOptions) {
@@ -122,7 +125,9 @@ export class Call {
   }
 
   #nextAttemptAtMs(): number {
-    return Math.max(this.#hedgeAtMs(), this.#nextCandidate()?.notBeforeMs ?? Infinity);
+    const hedge = this.#hedge;
+    const hedgeAtMs = hedge ? Math.max(hedge.sentAtMs, hedge.attempt.advancedAtMs?.() ?? 0) + hedge.delayMs : 0;
+    return Math.max(hedgeAtMs, this.#nextCandidate()?.notBeforeMs ?? Infinity);
   }
 
   #startAttempt(candidate: Candidate, nowMs: number): void {
@@ -132,8 +137,7 @@ export class Call {
     candidate.attempt = attempt;
     candidate.sentAtMs = nowMs;
     candidate.isAbsent = false;
-    const delayMs = this.#hedgeDelayMs(node, nowMs);
-    this.#hedgeAtMs = () => Math.max(nowMs, attempt.advancedAtMs?.() ?? 0) + delayMs;
+    this.#hedge = { attempt, sentAtMs: nowMs, delayMs: this.#hedgeDelayMs(node, nowMs) };
     attempt.result.then(
       (response) => candidate.attempt === attempt && this.#onResponse(candidate, response),
       (cause) => candidate.attempt === attempt && this.#onTransportError(candidate, cause),
@@ -205,7 +209,7 @@ export class Call {
     candidate.failures += 1;
     candidate.error = error;
     candidate.node.avoidUntilMs = nowMs + AVOID_MS;
-    this.#hedgeAtMs = () => 0;
+    this.#hedge = undefined;
     this.#step();
   }
 
