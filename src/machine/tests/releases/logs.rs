@@ -146,7 +146,13 @@ fn write_samples() {
             for (group, result) in batch.groups.iter().zip(results) {
                 let GroupOutcome::Done(done) = result else { continue };
                 commands.extend_from_slice(&group.commands);
-                outcomes.extend(done);
+                // The outcome of a replayed operation occurs only inside another outcome.
+                for outcome in done {
+                    if let Outcome::Several(results) = &outcome {
+                        outcomes.extend(results.iter().map(|result| result.outcome.clone()));
+                    }
+                    outcomes.push(outcome);
+                }
             }
             unused_tables.retain(|table| replica.rows.table(*table).next().is_none());
         }
