@@ -4,9 +4,6 @@ use std::time::Duration;
 
 /// Maximum number of reads that wait on a node for a round trip to the leader.
 pub const READS_WAITING_MAX: usize = 16 * 1024;
-/// Maximum size of the log that a `filling` disk keeps for a follower. Without this allowance, a busy cluster could not
-/// add the node with a larger disk that it needs.
-pub const FILLING_DISK_LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// Maximum total size of the entries in one append request. A single entry may exceed it.
 pub const APPEND_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum time that a new commit index waits for further entries before it is sent to a follower on its own.

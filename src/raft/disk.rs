@@ -16,6 +16,7 @@
 //! changed. Reads still work. This module measures the level, and the supervisor acts on it.
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -118,6 +119,7 @@ impl Inner {
 
     fn update_disk_status(&self, space: DiskSpace) {
         let DiskSpace { free, size } = space;
+        self.disk_free_bytes.store(free, Ordering::Relaxed);
         let reserve = self.settings.disk_reserve_bytes;
         let level = disk_level(space, reserve, self.disk_status());
         match (self.disk.send_replace(level), level) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -102,6 +102,8 @@ pub(crate) struct Inner {
     pub(super) peers: Arc<Peers>,
     pub(super) verdict: watch::Sender<Verdict>,
     pub(super) disk: watch::Sender<Disk>,
+    /// The free disk space at the last measurement.
+    pub(super) disk_free_bytes: AtomicU64,
     /// The index up to which the log is purged, or must be purged without waiting for followers. A transfer to a
     /// follower that needs these entries is abandoned.
     pub(super) discarded: watch::Sender<u64>,
@@ -214,6 +216,7 @@ impl Node {
                 peers,
                 verdict,
                 disk: watch::Sender::new(Disk::Ample),
+                disk_free_bytes: AtomicU64::default(),
                 discarded,
                 catch_ups,
                 log,

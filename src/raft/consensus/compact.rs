@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -15,7 +16,6 @@ use tokio::time::{Instant, sleep};
 use tallykeep_api_types::Disk;
 use tallykeep_runtime::background::blocking;
 
-use crate::bounds::FILLING_DISK_LOG_BYTES_MAX;
 use crate::consensus::snapshot;
 use crate::node::Inner;
 use crate::types::LogId;
@@ -37,7 +37,8 @@ impl Inner {
             let snapshot = self.raft.metrics().borrow_watched().snapshot;
             let grown = self.log.bytes_since(snapshot.map_or(0, |id| id.index + 1));
             let behind = self.find_advancing_follower();
-            let has_space = may_keep_log(self.disk_status(), self.log.bytes_since(0));
+            let free_bytes = self.disk_free_bytes.load(Ordering::Relaxed);
+            let has_space = may_keep_log(self.disk_status(), free_bytes, self.log.bytes_since(0));
             let awaited = behind.filter(|_| has_space);
             if let Some(snapshot) = snapshot
                 && self.purge_before(snapshot.index, awaited.is_some()).await.is_err()
@@ -162,10 +163,11 @@ impl Inner {
 }
 
 /// Returns true if `disk` has the space to keep a log of `log_bytes` for a follower.
-fn may_keep_log(disk: Disk, log_bytes: u64) -> bool {
+fn may_keep_log(disk: Disk, free_bytes: u64, log_bytes: u64) -> bool {
     match disk {
         Disk::Ample => true,
-        Disk::Filling => log_bytes < FILLING_DISK_LOG_BYTES_MAX,
+        // This is when nodes are moved to larger disks, so a copy may use half of the remaining space.
+        Disk::Filling => log_bytes < free_bytes,
         Disk::Low | Disk::Critical | Disk::Full => false,
     }
 }
@@ -192,9 +194,9 @@ mod tests {
 
     #[test]
     fn a_log_of_any_size_is_kept_only_while_the_disk_is_ample() {
-        assert!(may_keep_log(Disk::Ample, 500 << 30));
-        assert!(!may_keep_log(Disk::Filling, 2 << 30));
-        assert!(may_keep_log(Disk::Filling, 100 << 20));
-        assert!(!may_keep_log(Disk::Low, 100 << 20));
+        assert!(may_keep_log(Disk::Ample, 200 << 30, 500 << 30));
+        assert!(!may_keep_log(Disk::Filling, 30 << 30, 31 << 30));
+        assert!(may_keep_log(Disk::Filling, 30 << 30, 29 << 30));
+        assert!(!may_keep_log(Disk::Low, 900 << 20, 100 << 20));
     }
 }
