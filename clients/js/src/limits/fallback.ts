@@ -75,10 +75,12 @@ export class Fallback {
     const listed = new Map<string, Policy[]>();
     for (const policy of policies) {
       const key = toKey(policy.type, policy.identifier ?? policy.plan);
-      if (typeof policy.identifier !== "string") putBounded(this.#plans, key, policy);
+      if (typeof policy.identifier !== "string") this.#plans.set(key, policy);
       else listed.set(key, [...(listed.get(key) ?? []), policy]);
     }
-    for (const [key, stages] of listed) putBounded(this.#stages, key, stages);
+    for (const [key, stages] of listed) this.#stages.set(key, stages);
+    evictOldest(this.#plans);
+    evictOldest(this.#stages);
   }
 
   /**
@@ -218,9 +220,13 @@ function computeCharges(reserved: Cost, actual: Cost | undefined, metered: Limit
   return [common, mapCost(actual, (amount) => amount - common)];
 }
 
-function putBounded<Value>(cache: Map<string, Value>, key: string, value: Value): void {
-  cache.set(key, value);
-  if (cache.size > CACHED_MAX) cache.delete(cache.keys().next().value!);
+/** Shrinks a cache to its bound. Call it once per response, because each new iterator steps over the deleted entries. */
+function evictOldest(cache: Map<string, unknown>): void {
+  if (cache.size <= CACHED_MAX) return;
+  for (const key of cache.keys()) {
+    cache.delete(key);
+    if (cache.size === CACHED_MAX) break;
+  }
 }
 
 /** Returns the key of a plan or an identifier. Without a name, it is the key of the type's own policy. */
