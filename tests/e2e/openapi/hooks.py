@@ -102,6 +102,7 @@ BEYOND_SCHEMAS_TEXTS = (
     "only allowed with contains",
     "not a network",
     "by limit name",
+    "the archive is exported oldest first",
 )
 
 # Creating an API token fails if the request names an unknown binding or has conflicting fields.
@@ -140,10 +141,11 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
     if code == "invalid_idempotency_key":
         return "ttl from" in detail and "ttl=" in case.headers.get("Idempotency-Key", "")
     sent = list(_values([case.body, case.path_parameters, case.query]))
-    if "expected an integer" in detail:
+    has_whole_float = any(isinstance(value, float) and value.is_integer() for value in sent)
+    if "expected an integer" in detail and has_whole_float:
         # JSON Schema accepts `1.0` as an integer but the server does not, so this rejection is
         # expected.
-        return any(isinstance(value, float) and value.is_integer() for value in sent)
+        return True
     is_unknown_field = detail.startswith("unknown field")
     if is_unknown_field and any(part in detail for part in ("limits.", "checks.", "config.")):
         # Some routes reject unknown fields in these objects. The schemas still permit unknown
