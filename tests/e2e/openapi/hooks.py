@@ -103,6 +103,7 @@ BEYOND_SCHEMAS_TEXTS = (
     "not a network",
     "by limit name",
     "the archive is exported oldest first",
+    "requires startTime and endTime",
 )
 
 # Creating an API token fails if the request names an unknown binding or has conflicting fields.
