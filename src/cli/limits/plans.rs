@@ -38,7 +38,7 @@ enum Command {
         #[command(flatten)]
         flags: ChangeFlags,
     },
-    /// List the plans of a policy, and how many identifiers have each.
+    /// List the plans of a policy, and how many identifiers have each as their current or pending plan.
     List {
         /// The policy's type.
         #[arg(value_parser = parse_segment)]
