@@ -130,7 +130,8 @@ test("the cluster view shows a standby's lag, and only warns while the standby i
   await page.locator(".health[data-state=ok]").waitFor();
   await page.locator(".tile", { hasText: "Reachable nodes3 of 3Standbys: 0 of 1" }).waitFor();
   await page.locator(".state[data-state=warn]", { hasText: `Node ${standby} is unreachable` }).waitFor();
-  assert.equal(await page.locator("[data-state=bad]").count(), 0);
+  // Ignore the list of past changes, which may contain an election on a busy machine.
+  await page.locator(":is(.health, .tile, .node)[data-state=bad]").first().waitFor({ state: "detached" });
   await saveScreenshot(page, "cluster-standby-stopped");
   assert.deepEqual(page.violations, []);
   await page.context().close();
