@@ -35,6 +35,8 @@ if [ "${1:-}" = --fix ]; then
 fi
 run cargo fmt --all --check
 run cargo fmt --manifest-path fuzz/Cargo.toml --check
+# The fuzz targets have their own lock file, which no other check reads. With --locked, this command changes nothing.
+run cargo update --manifest-path fuzz/Cargo.toml --workspace --locked --quiet
 run_ruff format --check
 run_ruff check
 run biome ci --error-on-warnings
