@@ -66,7 +66,7 @@ pub fn run_blocking<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
     if is_single_threaded() { work() } else { block_in_place(|| run_and_join(name, work)) }
 }
 
-/// Runs urgent `work` of several milliseconds on the current thread, and moves the runtime's other tasks to another one.
+/// Runs blocking `work` on the current thread, at its priority, and moves the runtime's other tasks to another one.
 pub fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
     if is_single_threaded() { work() } else { block_in_place(work) }
 }

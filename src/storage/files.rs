@@ -8,6 +8,7 @@ use std::path::Path;
 use rustix::io::Errno;
 
 use tallykeep_primitives::corruption::Corruption;
+use tallykeep_runtime::background::run_in_place;
 
 use super::verify::Crc32c;
 
@@ -106,9 +107,10 @@ pub(super) fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Removes a directory and its contents, if it exists.
+/// Removes a directory and its contents, if it exists. This can take seconds, and any async task can cause it by
+/// dropping the last handle to the directory, so the runtime's other tasks move to another thread meanwhile.
 pub(super) fn remove_dir(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
+    match run_in_place(|| fs::remove_dir_all(path)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(with_context("remove the directory", path, error))
         }

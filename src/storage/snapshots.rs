@@ -32,13 +32,10 @@ struct Shared {
     incoming: PathBuf,
     /// The number that names the next temporary directory in `incoming/`.
     next_draft: AtomicU64,
-    newest: Mutex<Newest>,
-}
-
-struct Newest {
-    snapshot: Option<SnapshotDir>,
-    /// The number of the next snapshot.
-    next: u64,
+    /// The number of the next snapshot. The mutex is held while a snapshot is published.
+    next_number: Mutex<u64>,
+    /// Async tasks lock this mutex, so it is never held during a file operation.
+    newest: Mutex<Option<SnapshotDir>>,
 }
 
 /// A shared handle to a complete snapshot. The snapshot's directory is removed once a newer snapshot has replaced it
@@ -104,8 +101,13 @@ impl Snapshots {
             }
             files::remove_dir(&path)?;
         }
-        let newest = Mutex::new(Newest { snapshot, next });
-        let shared = Shared { complete, incoming, next_draft: AtomicU64::new(0), newest };
+        let shared = Shared {
+            complete,
+            incoming,
+            next_draft: AtomicU64::new(0),
+            next_number: Mutex::new(next),
+            newest: Mutex::new(snapshot),
+        };
         Ok(Self { shared: Arc::new(shared) })
     }
 
@@ -131,7 +133,8 @@ impl Snapshots {
         if known == Some(owner_id) {
             return Ok(());
         }
-        if let Some(other) = self.lock_newest().snapshot.take() {
+        let other = self.lock_newest().take();
+        if let Some(other) = other {
             if known.is_some() {
                 let path = other.path().display();
                 tracing::warn!(%path, "removing a snapshot of another data directory");
@@ -143,7 +146,7 @@ impl Snapshots {
 
     /// The newest complete snapshot, if there is any.
     pub fn newest(&self) -> Option<SnapshotDir> {
-        self.lock_newest().snapshot.clone()
+        self.lock_newest().clone()
     }
 
     /// Returns true if no snapshot or checkpoint other than the newest snapshot exists on disk.
@@ -217,18 +220,19 @@ impl Snapshots {
     /// Publishes the temporary directory `draft` as the newest snapshot. The directory and its files must already be
     /// synced.
     fn publish(&self, draft: TempCheckpoint, manifest: Manifest) -> io::Result<SnapshotDir> {
-        let mut newest = self.lock_newest();
-        let path = self.shared.complete.join(newest.next.to_string());
+        let mut number = self.shared.next_number.lock().expect("the lock is not poisoned");
+        let path = self.shared.complete.join(number.to_string());
         files::rename_synced(&draft.path, &path, &self.shared.complete)?;
-        let snapshot = SnapshotDir::new(newest.next, path, manifest);
-        newest.next += 1;
-        if let Some(old) = newest.snapshot.replace(snapshot.clone()) {
+        let snapshot = SnapshotDir::new(*number, path, manifest);
+        *number += 1;
+        let old = self.lock_newest().replace(snapshot.clone());
+        if let Some(old) = old {
             old.stored.superseded.store(true, Ordering::Release);
         }
         Ok(snapshot)
     }
 
-    fn lock_newest(&self) -> MutexGuard<'_, Newest> {
+    fn lock_newest(&self) -> MutexGuard<'_, Option<SnapshotDir>> {
         self.shared.newest.lock().expect("the lock is not poisoned")
     }
 }
@@ -390,10 +394,9 @@ impl Drop for TempCheckpoint {
 impl Drop for StoredSnapshot {
     fn drop(&mut self) {
         if *self.superseded.get_mut()
-            && let Err(error) = fs::remove_dir_all(&self.path)
+            && let Err(error) = files::remove_dir(&self.path)
         {
-            let path = self.path.display();
-            tracing::warn!(%error, %path, "cannot remove an old snapshot: it stays until the next start");
+            tracing::warn!(%error, "cannot remove an old snapshot: it stays until the next start");
         }
     }
 }

@@ -39,7 +39,9 @@ impl IncomingSnapshots {
         let incoming = blocking(move || snapshots.receive(manifest)).await?;
         let transfer =
             IncomingSnapshot { incoming: Arc::new(Mutex::new(incoming)), changed: Instant::now() };
-        self.by_peer.lock().insert(from, transfer);
+        let replaced = self.by_peer.lock().insert(from, transfer);
+        // This removes its files, so the lock must be released first.
+        drop(replaced);
         Ok(())
     }
 

@@ -8,3 +8,4 @@ pub mod crash_points;
 pub mod directories;
 mod faults;
 mod overload;
+mod removals;
