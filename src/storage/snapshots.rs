@@ -225,6 +225,7 @@ impl Snapshots {
         files::rename_synced(&draft.path, &path, &self.shared.complete)?;
         let snapshot = SnapshotDir::new(*number, path, manifest);
         *number += 1;
+        // Dropping the old handle can remove its files, so the lock must be released first.
         let old = self.lock_newest().replace(snapshot.clone());
         if let Some(old) = old {
             old.stored.superseded.store(true, Ordering::Release);

@@ -94,7 +94,8 @@ impl IncomingSnapshots {
             let idle: Vec<_> = self.by_peer.lock().extract_if(.., is_idle).collect();
             for (from, transfer) in idle {
                 tracing::info!(from, "a snapshot transfer stalled: removing its files");
-                // Removing large files blocks for a while. The call fails only if the node is stopping.
+                // The removal would block the node's other background work, which shares this task. The call fails
+                // only if the node is stopping.
                 let remove = move || {
                     drop(transfer);
                     Ok(())

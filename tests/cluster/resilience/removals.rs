@@ -11,6 +11,8 @@ use crate::support::{Load, Shim, TestCluster, wait_until};
 
 /// Long enough for each background task that runs once a second to look at the snapshots.
 const OBSERVATION: Duration = Duration::from_millis(2_500);
+/// Well above the 512 log entries that a snapshot keeps, so that a follower that misses them needs the snapshot.
+const MISSED_REQUESTS: u64 = 1_200;
 /// What the shim prints when it blocks a removal.
 const HANGS: &str = "a removal hangs";
 /// What a node logs after each snapshot.
@@ -44,7 +46,7 @@ async fn leader_serves_checks_while_it_removes_a_snapshot_that_it_was_sending() 
     cluster.terminate(receiver).await;
     let leader = cluster.leader().await;
     let load = Load::start(cluster.api(), &[leader], 1);
-    load.progress(1_200).await;
+    load.progress(MISSED_REQUESTS).await;
     load.stop().await;
     grow_log_until_logged(&cluster, leader, &[BUILT]).await;
 
