@@ -22,8 +22,10 @@ pub const VERSION_MIN: u8 = 1;
 ///
 /// All code that exists only for 0.3 mentions this name. "Change a format" in `CONTRIBUTING.md` says when to delete it.
 pub const SINCE_0_4: u8 = 3;
+/// The version of everything that release 0.5 adds. All code that exists only for 0.4 mentions this name.
+pub const SINCE_0_5: u8 = 4;
 /// The newest version of the Raft log's format that this build supports.
-pub const VERSION_MAX: u8 = SINCE_0_4;
+pub const VERSION_MAX: u8 = SINCE_0_5;
 
 /// Reads the newest format version that the Raft log may use.
 ///
