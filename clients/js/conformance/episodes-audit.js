@@ -194,9 +194,10 @@ async function unusualEntries(episode) {
     "name not a string": {
       type: "t",
       action: "a",
-      [random.pick(["userId", "ip"])]: random.pick([7, true, {}, ["x"]]),
+      [random.pick(["userId", "ip"])]: random.pick([7.5, true, {}, ["x"]]),
       details: {},
     },
+    "integer name": { type: "t", action: "a", [random.pick(["userId", "ip"])]: 7, details: {} },
     "details not an object": { type: "t", action: "a", details: random.pick([7, "x", [], true]) },
     "details null": { type: "t", action: "a", details: null },
     "long details": { type: "t", action: "a", details: { path: "/", text: "x".repeat(256 * 1024) } },

@@ -304,6 +304,14 @@ export const RULES = [
   alterationRule(rowName(LOG, "long names, and control characters in them"), "control character", "escaped"),
   alterationRule(rowName(LOG, "long names, and control characters in them"), "long name", "cut"),
   alterationRule(rowName(LOG, "`userId` or `ip` is not a string"), "name not a string", "quoted"),
+  {
+    row: rowName(LOG, "`userId` or `ip` is not a string"),
+    about: "integer name",
+    explains: ({ where }, { call, ours }) => {
+      const member = /^body\.entries\[0\]\.(userId|ip)$/.exec(where)?.[1];
+      return call.tag === "integer name" && member !== undefined && textOf(entriesOf(ours)[0].get(member)) === "7";
+    },
+  },
   rejectionRule(
     rowName(LOG, "an entry for the object `tallykeep.system` of the audit binding"),
     "reserved object",

@@ -177,7 +177,8 @@ impl<'a> Entry<'a> {
         for (key, value) in others {
             members.add(key, value)?;
         }
-        // Altering may have turned an invalid name into a valid one. Only quoting results in an integer.
+        // Altering may have turned an invalid name into a valid one. Only quoting, which releases before 0.5 listed as an
+        // alteration, results in an integer.
         let is_quoted = matches!(&members.tenant, Ok(Some(tenant)) if is_integer(tenant));
         if is_tenant_altered && !is_quoted {
             members.tenant = Err("expected a value that was not altered".to_owned());
@@ -261,7 +262,7 @@ impl<'a> EntryBuilder<'a> {
             return Err(EntryError::Missing(name));
         }
         let text = Name::from_json(self.source, range);
-        if text.is_unaltered() {
+        if text.is_unaltered() && value.starts_with('"') {
             self.writer.out.extend_from_slice(value.as_bytes());
         } else {
             self.writer.out.extend_from_slice(to_json_string(&text.text).as_bytes());
@@ -269,12 +270,11 @@ impl<'a> EntryBuilder<'a> {
         Ok(Some(text.record_changes(pointer, &mut self.writer.changes)))
     }
 
-    /// Writes the tenant. An integer is quoted, like a numeric `userId`.
+    /// Writes the tenant. An integer is stored as a string, like an integer `userId`.
     fn write_tenant(&mut self, range: Range<usize>, pointer: &Pointer<'_>) {
         let value = &self.source.text()[range.clone()];
         self.tenant = parse_tenant(self.source.original_bytes(value));
         if self.tenant.is_ok() && is_integer(value) {
-            self.writer.changes.add(pointer, Alteration::Quoted, None);
             self.writer.out.extend_from_slice(to_json_string(&value).as_bytes());
         } else {
             self.writer.write_value(range.start, pointer);
@@ -337,7 +337,7 @@ pub fn parse_tenant(json: &[u8]) -> Result<Option<String>, String> {
     Ok(text)
 }
 
-fn is_integer(text: &str) -> bool {
+pub(super) fn is_integer(text: &str) -> bool {
     let digits = text.strip_prefix('-').unwrap_or(text);
     !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
 }

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::ops::Range;
 
+use super::entry::is_integer;
 use super::source::decode_latin1;
 use super::writer::compact;
 use super::{Alteration, Changes, Original, Pointer, Source, truncate};
@@ -45,7 +46,10 @@ impl<'a> Name<'a> {
             changes.push((Alteration::Latin1, None));
         }
         let text = if !value.starts_with('"') {
-            changes.push((Alteration::Quoted, None));
+            // An integer id loses nothing as text, and filters match both forms.
+            if !is_integer(&value) {
+                changes.push((Alteration::Quoted, None));
+            }
             compact(&value).into()
         } else if value.contains('\\') {
             let Escaped { text, is_escaped } = escape_utf16(&utf16_units(&value), false);

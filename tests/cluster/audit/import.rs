@@ -221,7 +221,7 @@ async fn assert_invalid_rows_are_reported(cluster: &TestCluster, dir: &TempDir) 
         assert_counts(&summary, &[("invalid", 3)]);
         assert_eq!(summary["read"], 5);
         for (row, reason) in
-            [(3, "an id and a timestamp"), (4, "an id and a timestamp"), (5, "id: expected")]
+            [(3, "an id and a timestamp"), (4, "timestamp: expected"), (5, "id: expected")]
         {
             let reported = stderr.lines().find(|line| line.starts_with(&format!("row {row}: ")));
             assert!(reported.is_some_and(|line| line.contains(reason)), "{row}: {stderr}");

@@ -57,7 +57,10 @@ impl Entry {
         let wrong = |error| format!("expected an entry with an id and a timestamp: {error}");
         let values = source.field_values(["id", "timestamp"]).map_err(wrong)?;
         let [id, timestamp] = values.map(|value| value.unwrap_or("null"));
-        let id = serde_json::from_str(id).map_err(wrong)?;
+        let integer_id = serde_json::from_str::<u64>(id).map(|number| number.to_string());
+        let id = serde_json::from_str(id)
+            .or(integer_id)
+            .map_err(|_| "id: expected a string or an integer")?;
         if let Ok(time) = serde_json::from_str::<String>(timestamp) {
             // Other logging systems write RFC 3339 timestamps, as the CSV export does. The nodes expect a number.
             let at_ms = parse_timestamp_ms(&time)?;
@@ -67,7 +70,7 @@ impl Entry {
             let text = [before, at_ms.to_string().as_bytes(), after].concat();
             return Ok(Self { at_ms, id, text });
         }
-        let at_ms = serde_json::from_str(timestamp).map_err(wrong)?;
+        let at_ms = serde_json::from_str(timestamp).map_err(|_| "timestamp: expected whole ms since the Unix epoch, or a string such as 2021-10-18T12:00:00.000Z")?;
         Ok(Self { at_ms, id, text: text.to_owned() })
     }
 }

@@ -192,7 +192,7 @@ mod tests {
             ),
             (
                 r#""userId":7,"ip":{"a": ["\n"]}"#.into(),
-                r#""userId":"7","ip":"{\"a\":[\"\\n\"]}","altered":[{"path":"/userId","how":"quoted"},{"path":"/ip","how":"quoted"}]"#.into(),
+                r#""userId":"7","ip":"{\"a\":[\"\\n\"]}","altered":[{"path":"/ip","how":"quoted"}]"#.into(),
             ),
             (
                 r#""part":"cart","part":"till","part#2":0,"part":{}"#.into(),

@@ -31,7 +31,7 @@ pub fn parse_import(body: &[u8]) -> Result<ParsedImport> {
     let (entry, [id, time]) = Entry::parse_imported(&source).map_err(invalid_entry)?;
     let id = id.and_then(self::parse_id).ok_or_else(|| {
         Error::invalid_field(format!(
-            "id: expected a string of 1 to {ENTRY_ID_BYTES_MAX} letters, digits, - and _"
+            "id: expected a string of 1 to {ENTRY_ID_BYTES_MAX} letters, digits, - and _, or an integer"
         ))
     })?;
     let at_ms = time.and_then(self::parse_timestamp).ok_or_else(|| {
@@ -47,7 +47,9 @@ pub fn parse_import(body: &[u8]) -> Result<ParsedImport> {
 }
 
 fn parse_id(value: &str) -> Option<String> {
-    let text: String = serde_json::from_str(value).ok()?;
+    // The rows of a database usually have integer keys.
+    let integer = serde_json::from_str::<u64>(value).map(|number| number.to_string());
+    let text: String = serde_json::from_str(value).or(integer).ok()?;
     let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let is_id = (1..=ENTRY_ID_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_word);
     is_id.then_some(text)
@@ -80,6 +82,10 @@ mod tests {
         let entry = parse_import(spaced.as_bytes()).unwrap();
         assert_eq!(entry.body, r#"{"id":"a","timestamp":5,"ty\u0070e":"t","action":"a"}"#);
         assert_eq!(entry.at_ms, 5);
+        let numbered = br#"{"id":7,"timestamp":5,"type":"t","action":"a","userId":42,"tenant":3}"#;
+        let stored =
+            r#"{"id":"7","timestamp":5,"type":"t","action":"a","userId":"42","tenant":"3"}"#;
+        assert_eq!(parse_import(numbered).unwrap().body, stored);
         assert_eq!(entry.indexed, [Some("t".into()), Some("a".into()), None, None, None, None]);
     }
 
@@ -94,8 +100,8 @@ mod tests {
             (r#","altered":["x"]}"#, r#","clientAltered":["x"]}"#.to_owned()),
             (r#","details":null,"ip":null}"#, r#","details":null,"ip":null}"#.to_owned()),
             (
-                r#","altered":[{"path":"/x","how":"cut","bytes":1,"sha256":"00"},{"how":"more","count":2}],"ip":7}"#,
-                r#","ip":"7","altered":[{"path":"/x","how":"cut","bytes":1,"sha256":"00"},{"how":"more","count":3}]}"#
+                r#","altered":[{"path":"/x","how":"cut","bytes":1,"sha256":"00"},{"how":"more","count":2}],"ip":true}"#,
+                r#","ip":"true","altered":[{"path":"/x","how":"cut","bytes":1,"sha256":"00"},{"how":"more","count":3}]}"#
                     .to_owned(),
             ),
         ] {
@@ -112,7 +118,7 @@ mod tests {
             ("[]".into(), "malformed_json", "a JSON object"),
             (with(r#""id":"a""#), "invalid_field", "timestamp: expected an integer from 0"),
             (with(r#""timestamp":1"#), "invalid_field", "id: expected a string of 1 to 64"),
-            (with(r#""id":7,"timestamp":1"#), "invalid_field", "id: expected"),
+            (with(r#""id":7.5,"timestamp":1"#), "invalid_field", "id: expected"),
             (with(r#""id":"","timestamp":1"#), "invalid_field", "id: expected"),
             (with(r#""id":"a b","timestamp":1"#), "invalid_field", "id: expected"),
             (with(&format!(r#""id":"{long}","timestamp":1"#)), "invalid_field", "id: expected"),
