@@ -12,6 +12,7 @@ mod audit;
 mod batch;
 pub mod bounds;
 pub mod cluster;
+mod fields;
 mod limits;
 mod read;
 
@@ -94,4 +95,7 @@ pub struct Problem {
     /// In a retried item of `/reserve/batch`: the id of the reservation that an earlier attempt has made, and that has expired.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expired_reservation: Option<String>,
+    /// If a commit is rejected with `unknown_limit`: the names in its cost of the limits that were not reserved.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unknown_limits: Vec<String>,
 }

@@ -6,6 +6,8 @@ use serde::de::{Deserialize, IgnoredAny};
 
 use tallykeep_primitives::error::{Code, Error, Result};
 
+use crate::fields::list_fields;
+
 /// Parses a JSON object. Unknown fields are ignored.
 ///
 /// # Errors
@@ -36,13 +38,14 @@ pub fn parse_strict<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
     });
     let read = read.and_then(|value| json.end().map(|()| value));
     let value = read.map_err(|error| to_api_error::<T>(body, &error))?;
-    match unknown {
-        None => Ok(value),
-        Some(name) => {
-            let name: String = name.chars().take(QUOTED_CHARS_MAX).collect();
-            Err(Error::invalid_field(format!("unknown field {name:?}")))
-        }
-    }
+    let Some(path) = unknown else { return Ok(value) };
+    // The path has a `?` for each optional value, which is not a level of the JSON.
+    let path: String = path.replace(".?.", ".").chars().take(QUOTED_CHARS_MAX).collect();
+    let known = match list_fields::<T>(path.rsplit_once('.').map_or("", |(parent, _)| parent)) {
+        [] => String::new(),
+        fields => format!(". The known fields are {}", fields.join(", ")),
+    };
+    Err(Error::invalid_field(format!("unknown field {path:?}{known}")))
 }
 
 /// Maximum number of characters of client input that an error message quotes.
@@ -77,12 +80,40 @@ fn to_api_error<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::E
     if let Err(error) = serde_json::from_slice::<IgnoredAny>(body) {
         return json_syntax_error(error);
     }
-    let text = error.to_string();
+    let text = describe_data_error(error);
     let mut json = serde_json::Deserializer::from_slice(body);
     let found = serde_path_to_error::deserialize::<_, T>(&mut json).err();
     let path = found.map(|error| error.path().to_string()).filter(|path| path != ".");
     let message = path.map_or_else(|| text.clone(), |path| format!("{path}: {text}"));
     Error::invalid_field(message)
+}
+
+/// Describes an invalid value in the terms of JSON. serde uses those of Rust, and adds a position in a body that the
+/// programmer has usually never seen.
+fn describe_data_error(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    let text = text.strip_suffix(&position).unwrap_or(&text);
+    let text = match text.split_once(": ") {
+        Some(("invalid type", rest)) if rest.starts_with("map,") => {
+            text.replacen("map", "object", 1)
+        }
+        Some(("invalid type", rest)) if rest.starts_with("sequence,") => {
+            text.replacen("sequence", "array", 1)
+        }
+        _ if text.starts_with("unknown variant") => text.replacen("variant", "value", 1),
+        _ => text.to_owned(),
+    };
+    let Some((found, expected)) = text.rsplit_once(", expected ") else { return text };
+    let expected = match expected {
+        "a map" => "an object",
+        "a sequence" => "an array",
+        "u8" | "u16" | "u32" | "u64" | "usize" => "a non-negative integer within the field's range",
+        "f32" | "f64" => "a number",
+        _ if expected.starts_with("struct ") => "an object",
+        _ => expected,
+    };
+    format!("{found}, expected {expected}")
 }
 
 #[cfg(test)]
@@ -169,7 +200,7 @@ mod tests {
             ),
             (
                 r#"{"identifier":"u","config":{"requests":1,"windowMs":1,"algorithm":"leaky-bucket"}}"#,
-                "config.algorithm: unknown variant `leaky-bucket`, expected one of `fixed-window`",
+                "config.algorithm: unknown value `leaky-bucket`, expected one of `fixed-window`",
             ),
             (
                 r#"{"identifier":"u","config":{"requests":1,"windowMs":1,"name":""}}"#,

@@ -225,6 +225,16 @@ pub struct Check {
     pub limits: CheckLimits,
 }
 
+impl Check {
+    /// Returns the check's type, if it has one.
+    pub fn find_type(&self) -> Option<&str> {
+        match &self.limits {
+            CheckLimits::Policy(type_) | CheckLimits::OwnWithType(_, type_) => Some(type_),
+            CheckLimits::Own(_) => self.object.find_type(&self.identifier),
+        }
+    }
+}
+
 /// A cost that is counted even beyond its limits (`POST /charge`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Charge {
@@ -279,10 +289,22 @@ pub struct NewGrant {
 /// Where the limits of a check come from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckLimits {
-    /// The limits are given in the request itself.
+    /// The limits are given in the request itself. If the limiter is named `type:identifier`, that type's blocks apply.
     Own(Limits),
     /// The limits come from the policy of this type in the limiter's namespace.
     Policy(String),
+    /// Like [`Self::Own`], for a request that states a type which the limiter's name does not contain.
+    OwnWithType(Limits, String),
+}
+
+impl CheckLimits {
+    /// Returns the limits, if they are given in the request itself.
+    pub fn own(&self) -> Option<&Limits> {
+        match self {
+            Self::Own(limits) | Self::OwnWithType(limits, _) => Some(limits),
+            Self::Policy(_) => None,
+        }
+    }
 }
 
 /// A policy to store or remove.

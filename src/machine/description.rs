@@ -8,7 +8,7 @@ use std::slice;
 use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::terms::LimitChanges;
 
-use super::cluster::version::SINCE_0_4;
+use super::cluster::version::{SINCE_0_4, SINCE_0_5};
 use super::command::{
     Batch, Charge, Check, CheckLimits, Command, Operation, Refund, RefundScope, Settlement,
 };
@@ -117,11 +117,12 @@ impl Operation {
             _ => None,
         };
         let limits = self.checks().iter().map(|check| &check.limits).chain(refunded);
-        let inline = limits.filter_map(|limits| match limits {
-            CheckLimits::Own(limits) => Some(limits),
-            CheckLimits::Policy(_) => None,
+        let versions = limits.map(|limits| match limits {
+            CheckLimits::Own(limits) => find_limits_version([limits]),
+            CheckLimits::Policy(_) => 1,
+            CheckLimits::OwnWithType(..) => SINCE_0_5,
         });
-        self.describe().version.max(find_limits_version(inline))
+        versions.fold(self.describe().version, u8::max)
     }
 
     /// Returns the checks that this operation decides.

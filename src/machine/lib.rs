@@ -156,8 +156,8 @@ struct Transaction<'a> {
     random: [u8; RANDOM_BYTES],
     /// Caches the daily audit shards, by namespace key and day.
     daily_shards: BTreeMap<([u8; 32], u32), ObjectRef>,
-    /// Caches the policies that checks have used, by namespace and type.
-    policies: RefCell<BTreeMap<NamespaceId, BTreeMap<String, policy::PolicyRecord>>>,
+    /// Caches the policies that checks have looked for, by namespace and type.
+    policies: RefCell<BTreeMap<NamespaceId, BTreeMap<String, Option<policy::PolicyRecord>>>>,
     /// Caches the hashes of the types whose accounts were read.
     type_hashes: RefCell<BTreeMap<String, u64>>,
     events: Vec<Event>,

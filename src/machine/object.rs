@@ -38,8 +38,8 @@ pub struct ObjectRef {
 
 impl ObjectRef {
     /// Returns the type, if the object has the name `type:identifier`.
-    pub fn policy_type(&self, identifier: &str) -> Option<String> {
-        Some(self.name.as_ref()?.strip_suffix(identifier)?.strip_suffix(':')?.to_owned())
+    pub fn find_type(&self, identifier: &str) -> Option<&str> {
+        self.name.as_ref()?.strip_suffix(identifier)?.strip_suffix(':')
     }
 
     /// Returns the object's name, escaped by [`Origin::encode_title`], or its id if it has no name.

@@ -22,6 +22,7 @@ pub type LimitChanges = BTreeMap<String, LimitChange>;
 /// What a plan or an override changes in one limit. Null and omitted fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default, remote = "Self")]
+#[serde(expecting = r#"the fields to change, such as {"requests":600}"#)]
 #[schemars(rename = "LimitChange", deny_unknown_fields, example = json!({"requests": 600}))]
 pub struct LimitChange {
     /// The number of requests that are admitted per window, or the allowance of a metered limit.
@@ -241,6 +242,7 @@ pub struct PendingPlan {
 /// Denies all checks and reservations of an identifier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
+#[serde(expecting = r#"{} for a permanent block, or {"expiresTime":…}"#)]
 #[schemars(deny_unknown_fields)]
 pub struct Block {
     /// When the block expires, in ms since the Unix epoch; by default never.
@@ -299,7 +301,8 @@ pub struct TermsChange {
     #[serde(default, deserialize_with = "not_empty")]
     #[schemars(extend("minProperties" = 1), transform = remove_default)]
     pub overrides: LimitChanges,
-    /// Blocks the identifier.
+    /// Denies all checks and reservations of the identifier that have this type, also those with a `config`. Unlike the
+    /// other terms, a block requires no policy.
     #[serde(default, with = "NotNull::<Block>")]
     pub block: Option<Block>,
     /// When the identifier's calendar periods begin. An omitted field keeps its value.
@@ -328,6 +331,7 @@ fn remove_default(schema: &mut Schema) {
 /// A change of when the calendar periods of an identifier begin. An omitted field keeps its value.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[serde(expecting = "an object with anchorTime, timeZone or both")]
 #[schemars(deny_unknown_fields, extend("minProperties" = 1))]
 struct BillingPeriodChange {
     /// A whole second at which one period begins, in ms since the Unix epoch.
@@ -362,6 +366,7 @@ impl BillingPeriodChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 // In a generated Go client, `NewPendingPlan` is the constructor of `PendingPlan`.
 #[schemars(deny_unknown_fields, rename = "PendingPlanRequest")]
+#[serde(expecting = r#"an object such as {"plan":"free"}"#)]
 pub struct NewPendingPlan {
     /// The next plan; by default none, so that the policy's own limits apply.
     pub plan: Option<Name>,
@@ -402,6 +407,17 @@ impl TermsChange {
             remove_overrides,
             confirm,
         }
+    }
+
+    /// Returns true if the request sets or removes the block, and no other term.
+    pub fn changes_only_block(&self) -> bool {
+        (self.block.is_some() || !self.remove.is_empty())
+            && self.plan.is_none()
+            && self.pending_plan.is_none()
+            && self.overrides.is_empty()
+            && self.billing_period.is_none()
+            && self.remove.iter().all(|term| *term == Term::Block)
+            && self.remove_overrides.is_empty()
     }
 
     /// Applies the removals, and then the new terms. The caller must set the time of a plan that is pending for the end of

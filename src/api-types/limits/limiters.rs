@@ -688,7 +688,22 @@ pub struct Policy {
 
 /// The stored policies, grouped by binding and ordered by type.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct Policies {
     /// The policies.
     pub policies: Vec<Policy>,
+    /// The types that have blocks, but no policy; omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub types_without_policy: Vec<TypeWithoutPolicy>,
+}
+
+/// A type that has blocks, but no policy.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct TypeWithoutPolicy {
+    /// The binding of the type's limiters; null if this node has no such binding.
+    pub binding: Option<String>,
+    /// The type.
+    pub r#type: String,
+    /// The number of blocked identifiers.
+    pub blocks: u64,
 }

@@ -39,7 +39,7 @@ pub struct TermsResponse {
     pub entry: IdentifierTerms,
     /// The policy's limits, as changed by the plan, the overrides and the billing period.
     pub limits: Vec<Limit>,
-    /// Why no request from Envoy can have this identifier; omitted if one can, or the policy is not for Envoy.
+    /// Why the terms may not apply as intended: the type has no policy, or no request from Envoy can have this identifier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }

@@ -92,11 +92,18 @@ pub struct Reset {
     limit: Option<Name>,
 }
 
+fn reject_second_argument(_: &str) -> Result<String, &'static str> {
+    Err("expected only the identifier. The type is an option here, as in `acme --type api`")
+}
+
 /// Arguments that select a limiter and control how the request is sent.
 #[derive(Clone, Debug, clap::Args)]
 struct Limiter {
     /// The identifier whose requests are counted, such as a user's id.
     identifier: Name,
+    /// Catches `TYPE IDENTIFIER`, which is how the commands for policies take them.
+    #[arg(hide = true, value_name = "SECOND_ARGUMENT", value_parser = reject_second_argument)]
+    _second: Option<String>,
     /// The limiter's type.
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<Name>,

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use serde::de::DeserializeOwned;
 
 use tallykeep_api_types::{
-    DeleteResponse, NewPolicy, Policies, Policy, PolicyChanges, StoreResponse,
+    DeleteResponse, NewPolicy, Policies, Policy, PolicyChanges, StoreResponse, TypeWithoutPolicy,
 };
 use tallykeep_client::Request;
 use tallykeep_primitives::bounds::CHECK_LIMITS_MAX;
@@ -125,6 +125,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::List => {
             let all: Policies = context.call(Request::get(["admin", "policies"])).await?;
             print_value(&all, context.as_json, &format_policies(&all.policies));
+            for TypeWithoutPolicy { r#type, blocks, .. } in &all.types_without_policy {
+                errln!(
+                    "note: the type {type:?} has no policy, but has blocks ({blocks}), which `tallykeep terms list` shows"
+                );
+            }
         }
         Command::Get { r#type } => print_policy(&get(r#type).await?, context.as_json),
         Command::Put { r#type, limits, revision, flags } => {

@@ -76,7 +76,9 @@ enum Command {
         #[arg(long)]
         yes: bool,
     },
-    /// Deny all checks and reservations of an identifier.
+    /// Deny all checks and reservations of an identifier that have this type.
+    ///
+    /// This includes those that pass their own limits. The type needs no policy.
     Block {
         #[command(flatten)]
         which: IdentifierArgs,
@@ -226,7 +228,7 @@ async fn print_terms(context: &Context, request: Request) -> Result<ExitCode, Er
     let response: TermsResponse = context.call(request).await?;
     let mut rows = describe_terms(&response.entry.terms);
     let limits = Vec::from_iter(response.limits.iter().map(Limit::to_string)).join(" ");
-    rows.push(("limits", if limits.is_empty() { "unlimited".to_owned() } else { limits }));
+    rows.push(("limits", if limits.is_empty() { "none".to_owned() } else { limits }));
     print_value(&response, context.as_json, &format_fields(rows));
     if let Some(warning) = &response.warning {
         errln!("warning: {}", sanitize(warning));

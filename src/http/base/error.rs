@@ -69,6 +69,7 @@ fn to_problem(error: &Error, request_id: Option<&RequestId>) -> api::Problem {
         error: title,
         request_id: request_id.map(|id| id.as_str().to_owned()),
         expired_reservation: None,
+        unknown_limits: Vec::new(),
     }
 }
 
@@ -81,9 +82,17 @@ pub(crate) type HttpResult = Result<Response, Problem>;
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
+        self.into_response_with(Vec::new())
+    }
+}
+
+impl Problem {
+    /// Builds the response, with the field [`api::Problem::unknown_limits`].
+    pub(crate) fn into_response_with(self, unknown_limits: Vec<String>) -> Response {
         let Self(error) = self;
         let status = http_status(error.code);
-        let mut response = json_response(&to_problem(&error, request_id::current().as_ref()));
+        let problem = to_problem(&error, request_id::current().as_ref());
+        let mut response = json_response(&api::Problem { unknown_limits, ..problem });
         response.extensions_mut().insert(Cause::from_error(&error));
         *response.status_mut() = status;
         let headers = response.headers_mut();
@@ -258,7 +267,9 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
         Rejection::ObjectsFull => Code::ObjectsFull.into(),
         Rejection::OnlyReserved => Code::ReservationRequired.into(),
         Rejection::OtherClass => Code::OtherClass.into(),
-        Rejection::PoliciesFull => full(Code::PoliciesFull, POLICIES_MAX, "policies"),
+        Rejection::PoliciesFull => {
+            full(Code::PoliciesFull, POLICIES_MAX, "types with a policy or blocks")
+        }
         Rejection::ReservationExpired => Code::ReservationExpired.into(),
         Rejection::ReservationSettled => Code::ReservationSettled.into(),
         Rejection::ReservationsFull => Code::ReservationsFull.into(),

@@ -27,6 +27,8 @@ pub(crate) struct ObjectScope {
     pub(crate) endpoint: &'static str,
     /// The names and the tenant that the request's token allows.
     pub(crate) restrictions: Restrictions,
+    /// The cluster's command version, as far as this node knows.
+    pub(crate) version: u8,
 }
 
 impl FromRequestParts<Arc<Api>> for ObjectScope {
@@ -49,6 +51,7 @@ impl FromRequestParts<Arc<Api>> for ObjectScope {
             object,
             endpoint: route.path,
             restrictions,
+            version: api.cluster.progress().borrow().version,
         })
     }
 }

@@ -15,14 +15,14 @@ use tallykeep_api_types::{
     Results, SuccessResponse, parse_strict,
 };
 use tallykeep_machine::{
-    Check, CheckAll, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome,
+    Check, CheckAll, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome, Rejection,
 };
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Error, Result};
 
 use super::audit::entries;
-use super::limits::{check, reserve};
+use super::limits::{check, rejections, reserve};
 use crate::base::body::{Payload, too_large};
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
@@ -69,12 +69,27 @@ async fn check_each(
     key: Option<IdempotencyKey>,
     items: Vec<Result<Check>>,
 ) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
-    let types: Vec<_> = items.iter().map(|item| check::policy_type(item.as_ref().ok()?)).collect();
     let policies = check::read_policy_limits(api, items.iter().flatten().collect()).await?;
-    let items = items.into_iter().map(|check| check.map(Operation::Check));
-    let results = execute_batch(api, key, items.collect()).await?.into_iter().zip(types);
-    let results = results.map(|(result, type_)| to_batch_result(result, type_.as_deref()));
-    Ok((results.collect(), policies))
+    Ok((decide_each(api, key, items, |check| check, Operation::Check).await?, policies))
+}
+
+/// Executes checks or charges, and returns their results. The items are kept, because they explain rejections.
+async fn decide_each<T: Clone>(
+    api: &Api,
+    key: Option<IdempotencyKey>,
+    items: Vec<Result<T>>,
+    as_check: fn(&T) -> &Check,
+    into_operation: fn(T) -> Operation,
+) -> Result<Vec<CheckResult>> {
+    let operations = items.iter().map(|item| item.clone().map(into_operation));
+    let executed = execute_batch(api, key, operations.collect()).await?;
+    let results = items.into_iter().zip(executed).map(|(item, result)| match item {
+        Ok(item) => to_batch_result(result, |rejection| {
+            rejections::explain_check(api, as_check(&item), rejection)
+        }),
+        Err(error) => CheckResult::Failed(error::to_item_problem(&error)),
+    });
+    Ok(results.collect())
 }
 
 /// `POST /charge/batch`: counts several charges.
@@ -82,10 +97,9 @@ pub(crate) async fn charge_batch(State(api): ApiState, request: WriteRequest) ->
     let WriteRequest { scope, key, body } = request;
     let items = body.parse_items(
         |text| Ok(parse_strict::<ChargeBatch>(text)?.charges.0),
-        |item| Ok(Operation::Charge(check::build_charge(&scope, parse_strict(item)?)?)),
+        |item| check::build_charge(&scope, parse_strict(item)?),
     )?;
-    let results = execute_batch(&api, key, items).await?.into_iter();
-    let results = results.map(|result| to_batch_result(result, None)).collect();
+    let results = decide_each(&api, key, items, |charge| &charge.check, Operation::Charge).await?;
     Ok(json_response(&Results { results }))
 }
 
@@ -226,10 +240,13 @@ pub(super) async fn execute_batch(
     Ok(items.into_iter().map(next_result).collect())
 }
 
-/// Converts the outcome of a check to its batch result. `type_` is the policy's type, if the check specified no limits.
-fn to_batch_result(result: Result<OperationResult>, type_: Option<&str>) -> CheckResult {
+/// Converts the outcome of a check to its batch result. `explain` returns the error for a rejection.
+fn to_batch_result(
+    result: Result<OperationResult>,
+    explain: impl FnOnce(Rejection) -> Error,
+) -> CheckResult {
     let decided = result.and_then(|OperationResult { outcome, replayed }| {
-        Ok(check::to_check_result(&check::to_decision(outcome, type_)?, replayed))
+        Ok(check::to_check_result(&check::to_decision(outcome, explain)?, replayed))
     });
     decided.unwrap_or_else(|error| CheckResult::Failed(error::to_item_problem(&error)))
 }
@@ -247,7 +264,7 @@ fn to_log_result(result: Result<OperationResult>) -> Result<LogResult> {
 mod tests {
     use serde_json::json;
 
-    use tallykeep_machine::{Decision, LimitDecision, Rejection};
+    use tallykeep_machine::{Decision, LimitDecision};
 
     use super::*;
 
@@ -275,7 +292,7 @@ mod tests {
                 "error": title})
         };
         let full = error::from_rejection(Rejection::ObjectFull).message;
-        let no_policy = check::explain_rejection(Rejection::NoPolicy, Some("wix")).message;
+        let no_policy = error::from_rejection(Rejection::NoPolicy).message;
         for (result, expected) in [
             (
                 executed(Outcome::Checked(decision(limit_decision)), true),
@@ -296,7 +313,7 @@ mod tests {
             ),
             (Err(Error::invalid_field("why")), problem(400, "Bad Request", "invalid_field", "why")),
         ] {
-            assert_eq!(json!(to_batch_result(result, Some("wix"))), expected);
+            assert_eq!(json!(to_batch_result(result, error::from_rejection)), expected);
         }
         let entry = executed(Outcome::Logged { id: [0x11; 16] }, false);
         assert_eq!(

@@ -3,7 +3,11 @@
 //! Policies are the same for all callers, and change for all of them at once. A check uses the policy that is stored
 //! when the check is applied. Its [plans](super::plan) and an identifier's [terms](super::terms) change its limits.
 //!
+//! A type without a policy can have blocks, which need a record to belong to. Such a type has a *placeholder*, which only
+//! [`find_with_placeholder`] and [`list_with_placeholders`] return. A policy that is stored later takes over its blocks.
+//!
 //! Invariants:
+//! - A placeholder exists only while it has rows of terms, and those contain only blocks.
 //! - [`PolicyTotals`] stores the total numbers of rows, and [`PolicyRecord::rows`] the number of one policy's rows
 //!   of terms. Only the total includes the terms of deleted policies.
 //! - Each change of a policy has its own revision, even if it restores an earlier limit. So a reader who finds the same
@@ -13,8 +17,8 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use tallykeep_primitives::codec;
 use tallykeep_primitives::limit::Limits;
+use tallykeep_primitives::{binary_layout, codec};
 
 use super::billing::TypeTotals;
 use super::plan;
@@ -27,14 +31,15 @@ use crate::outcome::{Outcome, PolicyUse, Rejection};
 use crate::table::{Table, View, corrupt, read};
 use crate::{Transaction, keys};
 
-/// The stored record of a policy.
+/// The stored record of a policy, or a placeholder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct PolicyRecord {
     /// The limits. An imported policy may have none: then it allows everything, and counts nothing.
     pub limits: Limits,
     /// When the policy was stored, in ms since the Unix epoch.
     pub updated_ms: u64,
-    /// The value of [`PolicyTotals::changes`] when the policy was stored.
+    /// The value of [`PolicyTotals::changes`] when the policy was stored; 0 in a placeholder.
     pub revision: u64,
     /// The number of identifiers with terms.
     pub identifiers: u64,
@@ -43,18 +48,55 @@ pub struct PolicyRecord {
     /// The rank of a policy imported from Envoy in the matching order: among types with patterns, the smallest value is
     /// tried first. `None` for other policies.
     pub position: Option<u32>,
-    /// The policy's first revision. It is part of the keys of its plans and terms, so a later policy of the type has none.
+    /// The value of [`PolicyTotals::changes`] when the record was created. It is part of the keys of its plans and terms,
+    /// so a policy that is stored after a deletion has none.
     pub number: u64,
+    /// The number of rows of terms that contain a block. `None` if no row was written since [`crate::SINCE_0_5`], or if
+    /// earlier rows existed at that time, which may be too many to count.
+    pub blocks: Option<u64>,
+}
+
+binary_layout!(PolicyRecord {
+    limits, updated_ms, revision, identifiers, rows, position + blocks, number,
+});
+
+impl PolicyRecord {
+    /// Returns a placeholder without blocks, which is not stored yet.
+    pub(super) fn new_placeholder(totals: &PolicyTotals) -> Result<Self, Rejection> {
+        if totals.policies >= POLICIES_MAX {
+            return Err(Rejection::PoliciesFull);
+        }
+        Ok(Self {
+            limits: Limits::NONE,
+            updated_ms: 0,
+            revision: 0,
+            identifiers: 0,
+            rows: 0,
+            position: None,
+            number: totals.changes + 1,
+            blocks: None,
+        })
+    }
+
+    /// Returns true if the type has no policy, and the record exists only for its blocks.
+    pub fn is_placeholder(&self) -> bool {
+        self.revision == 0
+    }
+
+    /// Returns false if it is certain that no identifier is blocked.
+    pub(super) fn may_have_blocks(&self) -> bool {
+        self.blocks.unwrap_or(self.rows) > 0
+    }
 }
 
 /// The stored totals of all policies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyTotals {
-    /// The number of policies.
+    /// The number of policies and placeholders.
     pub policies: u64,
     /// The number of rows of terms, of all policies.
     pub identifiers: u64,
-    /// Increases whenever a policy is stored or removed.
+    /// Increases whenever a policy is stored or removed, or a placeholder is created.
     pub changes: u64,
 }
 
@@ -82,8 +124,8 @@ pub(crate) fn set_with_match_order(
     position: Option<u32>,
 ) -> ApplyResult<Outcome> {
     let SetPolicy { namespace, type_, limits, revision, confirm } = set;
-    let old = find(&tx.rows, *namespace, type_)?;
-    let old = old.as_ref();
+    let stored = find_with_placeholder(&tx.rows, *namespace, type_)?;
+    let old = stored.as_ref().filter(|record| !record.is_placeholder());
     let position = position.or(old.and_then(|old| old.position));
 
     let before = old.map(|old| old.limits.clone());
@@ -99,24 +141,23 @@ pub(crate) fn set_with_match_order(
 
     let key = keys::policy_key(*namespace, type_);
     let mut totals = load_totals(&tx.rows)?;
-    totals.changes += 1;
     let mut removed = None;
     if let Some(limits) = limits {
-        if old.is_none() {
-            if totals.policies >= POLICIES_MAX {
-                return Err(Rejection::PoliciesFull.into());
+        // A record that is replaced keeps its number, and with it its plans and terms.
+        let kept = match stored.clone() {
+            Some(record) => record,
+            None => {
+                let record = PolicyRecord::new_placeholder(&totals)?;
+                totals.policies += 1;
+                record
             }
-            totals.policies += 1;
-        }
-        // A policy that is replaced keeps its number, and with it its plans and terms.
+        };
         let record = PolicyRecord {
             limits: limits.clone(),
             updated_ms: tx.now_ms(),
-            revision: totals.changes,
-            identifiers: old.map_or(0, |old| old.identifiers),
-            rows: old.map_or(0, |old| old.rows),
+            revision: totals.changes + 1,
             position,
-            number: old.map_or(totals.changes, |old| old.number),
+            ..kept
         };
         write_row(tx, key, Some(&record));
     } else if let Some(old) = old {
@@ -129,6 +170,7 @@ pub(crate) fn set_with_match_order(
         remove_plans_and_terms(tx, old)?;
         write_row(tx, key, None);
     }
+    totals.changes += 1;
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &totals);
     Ok(Outcome::PolicySet { before, removed })
 }
@@ -170,23 +212,35 @@ pub fn find(
     namespace: NamespaceId,
     type_: &str,
 ) -> io::Result<Option<PolicyRecord>> {
+    Ok(find_with_placeholder(view, namespace, type_)?.filter(|record| !record.is_placeholder()))
+}
+
+/// Reads the policy or the placeholder of a type, if there is one.
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn find_with_placeholder(
+    view: &dyn View,
+    namespace: NamespaceId,
+    type_: &str,
+) -> io::Result<Option<PolicyRecord>> {
     read(view, Table::Register, &keys::policy_key(namespace, type_))
 }
 
-/// Reads a policy like [`find`], but only once in a batch.
+/// Returns the policy or the placeholder of a type, if there is one and it satisfies `is_wanted`. The row is read only once
+/// in a batch.
 pub(super) fn find_cached(
     tx: &Transaction,
     namespace: NamespaceId,
     type_: &str,
+    is_wanted: impl Fn(&PolicyRecord) -> bool,
 ) -> io::Result<Option<PolicyRecord>> {
     let mut cache = tx.policies.borrow_mut();
-    let policies = cache.entry(namespace).or_default();
-    if let Some(record) = policies.get(type_) {
-        return Ok(Some(record.clone()));
+    let records = cache.entry(namespace).or_default();
+    if !records.contains_key(type_) {
+        records.insert(type_.to_owned(), find_with_placeholder(&tx.rows, namespace, type_)?);
     }
-    let record = find(&tx.rows, namespace, type_)?;
-    policies.extend(record.clone().map(|record| (type_.to_owned(), record)));
-    Ok(record)
+    Ok(records[type_].as_ref().filter(|record| is_wanted(record)).cloned())
 }
 
 /// Stores or deletes the row of a policy. All such writes must use this function, which clears the cache of [`find_cached`].
@@ -203,6 +257,16 @@ pub(super) fn write_row(tx: &mut Transaction, key: Vec<u8>, record: Option<&Poli
 /// # Errors
 /// If the view cannot be read or is corrupt.
 pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
+    let mut stored = list_with_placeholders(view)?;
+    stored.retain(|stored| !stored.record.is_placeholder());
+    Ok(stored)
+}
+
+/// Lists all policies and placeholders by namespace and type.
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn list_with_placeholders(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
     let (from, to) = keys::policy_range();
     let rows = view.scan(Table::Register, &from, &to, usize::MAX)?;
     let stored = rows.into_iter().map(|(key, value)| {

@@ -24,7 +24,7 @@ use crate::error::ApplyResult;
 use crate::format::{COUNTS_MAX, RATE_KEPT_MS, TERMS_MAX, TICK_ROWS_MAX};
 use crate::outcome::{Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
-use crate::{SINCE_0_4, Transaction, keys};
+use crate::{SINCE_0_4, SINCE_0_5, Transaction, keys};
 
 /// The row of an identifier's terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,13 +58,19 @@ impl TermsRecord {
     }
 }
 
-/// Sets and removes terms. The type must have a policy. Repeating the command changes nothing.
+/// Sets and removes terms. All terms except a block require a policy. Repeating the command changes nothing.
 pub(crate) fn set(tx: &mut Transaction, set: &SetTerms) -> ApplyResult<Outcome> {
     let SetTerms { namespace, change, author } = set;
     let type_ = &*change.r#type;
     let identifier = &*change.identifier;
     let now_ms = tx.now_ms();
-    let policy = policy::find(&tx.rows, *namespace, type_)?.ok_or(Rejection::NoPolicy)?;
+    let policy = policy::find_with_placeholder(&tx.rows, *namespace, type_)?;
+    let needs_policy = *tx.version < SINCE_0_5 || !change.changes_only_block();
+    let policy = match policy {
+        Some(policy) if !(needs_policy && policy.is_placeholder()) => policy,
+        None if !needs_policy => PolicyRecord::new_placeholder(&policy::load_totals(&tx.rows)?)?,
+        _ => return Err(Rejection::NoPolicy.into()),
+    };
     let key = keys::terms_key(policy.number, identifier);
     let stored: Option<TermsRecord> = read(&tx.rows, Table::Register, &key)?;
     let before = stored.clone().unwrap_or_default().advanced_to(now_ms).terms;
@@ -163,13 +169,27 @@ fn replace_row(
     }
 
     let rows_delta = i64::from(is_stored) - i64::from(old.is_some());
-    let had_terms = old.is_some_and(|old| !old.terms.is_empty());
-    let identifiers_delta = i64::from(has_terms) - i64::from(had_terms);
-    if rows_delta != 0 || identifiers_delta != 0 {
+    let before = old.unwrap_or_default().terms;
+    let identifiers_delta = i64::from(has_terms) - i64::from(!before.is_empty());
+    let blocks_delta = i64::from(new.terms.block.is_some()) - i64::from(before.block.is_some());
+    if policy.rows == 0 && *tx.version >= SINCE_0_5 {
+        policy.blocks = Some(0);
+    }
+    if rows_delta != 0 || identifiers_delta != 0 || (blocks_delta != 0 && policy.blocks.is_some()) {
+        let mut totals = policy::load_totals(&tx.rows)?;
+        totals.identifiers = totals.identifiers.saturating_add_signed(rows_delta);
+        // A placeholder is created with its first row, and removed with its last.
+        if policy.is_placeholder() && policy.rows == 0 {
+            totals.policies += 1;
+            totals.changes += 1;
+        }
         policy.rows = policy.rows.saturating_add_signed(rows_delta);
         policy.identifiers = policy.identifiers.saturating_add_signed(identifiers_delta);
-        policy::write_row(tx, policy_key, Some(&policy));
-        add_to_total(tx, rows_delta)?;
+        policy.blocks = policy.blocks.map(|blocks| blocks.saturating_add_signed(blocks_delta));
+        let is_obsolete = policy.is_placeholder() && policy.rows == 0;
+        totals.policies -= u64::from(is_obsolete);
+        policy::write_row(tx, policy_key, Some(&policy).filter(|_| !is_obsolete));
+        tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &totals);
     }
 
     if is_stored {
@@ -180,10 +200,11 @@ fn replace_row(
     Ok(())
 }
 
-/// Adds to the number of rows of terms in all policies.
-fn add_to_total(tx: &mut Transaction, delta: i64) -> io::Result<()> {
+/// Removes a row of terms whose policy was deleted.
+fn remove_orphan(tx: &mut Transaction, key: Vec<u8>) -> io::Result<()> {
+    tx.rows.delete(Table::Register, key);
     let mut totals = policy::load_totals(&tx.rows)?;
-    totals.identifiers = totals.identifiers.saturating_add_signed(delta);
+    totals.identifiers = totals.identifiers.saturating_sub(1);
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &totals);
     Ok(())
 }
@@ -194,9 +215,7 @@ pub(super) fn update(tx: &mut Transaction, key: &[u8], policy_key: &[u8]) -> io:
     let (number, _) = split_key(key)?;
     let policy: Option<PolicyRecord> = read(&tx.rows, Table::Register, policy_key)?;
     let Some(policy) = policy.filter(|policy| policy.number == number) else {
-        // The policy of these terms was deleted.
-        tx.rows.delete(Table::Register, key.to_vec());
-        return add_to_total(tx, -1);
+        return remove_orphan(tx, key.to_vec());
     };
     let old: Option<TermsRecord> = read(&tx.rows, Table::Register, key)?;
     let old = old.ok_or_else(|| corrupt("an alarm refers to missing terms"))?;
@@ -215,8 +234,7 @@ pub(super) fn remove_orphans(tx: &mut Transaction, first: &[u8]) -> io::Result<(
     for (key, value) in rows {
         let record: TermsRecord = codec::decode_stored(&value)?;
         Task::UpdateTerms.cancel(tx, record.due_ms(), &key);
-        tx.rows.delete(Table::Register, key);
-        add_to_total(tx, -1)?;
+        remove_orphan(tx, key)?;
     }
     Ok(())
 }

@@ -413,16 +413,21 @@ fn terms_change(
     let keys = prop::sample::subsequence(vec!["a", "b", "rate", "minute", "hour", "day"], 0..=6);
     let plan = prop::option::weighted(0.4, 0..2u8);
     let is_blocked = prop::bool::weighted(0.15);
-    (plan, overrides, is_blocked, removed, keys).prop_map(
+    let unchanged = TermsChange::new(type_.parse().unwrap(), identifier.parse().unwrap());
+    // Only these changes need no policy.
+    let block = TermsChange { block: Some(Block::default()), ..unchanged.clone() };
+    let unblock = TermsChange { remove: vec![Term::Block], ..unchanged.clone() };
+    let mixed = (plan, overrides, is_blocked, removed, keys).prop_map(
         move |(plan, overrides, is_blocked, remove, keys)| TermsChange {
             plan: plan.map(|plan| name(plan).parse().unwrap()),
             overrides,
             block: is_blocked.then(Block::default),
             remove,
             remove_overrides: keys.into_iter().map(|key| key.parse().unwrap()).collect(),
-            ..TermsChange::new(type_.parse().unwrap(), identifier.parse().unwrap())
+            ..unchanged.clone()
         },
-    )
+    );
+    prop_oneof![4 => mixed, 1 => Just(block), 1 => Just(unblock)]
 }
 
 /// Generates the administrative operations, which are less frequent.
@@ -557,7 +562,9 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
         |(mut checks, reserve)| {
             if reserve.is_none() {
                 checks.retain(|check| match &check.limits {
-                    CheckLimits::Own(limits) => limits[0].algorithm != Algorithm::Concurrency,
+                    CheckLimits::Own(limits) | CheckLimits::OwnWithType(limits, _) => {
+                        limits[0].algorithm != Algorithm::Concurrency
+                    }
                     CheckLimits::Policy(_) => true,
                 });
             }
@@ -611,6 +618,7 @@ fn check() -> impl Strategy<Value = Check> {
     let limits = prop_oneof![
         1 => unnamed_limit().prop_map(CheckLimits::Own),
         1 => limits().prop_map(CheckLimits::Own),
+        1 => (limits(), 0..2u8).prop_map(|(limits, type_)| CheckLimits::OwnWithType(limits, name(type_))),
         1 => (0..2u8).prop_map(|type_| CheckLimits::Policy(name(type_))),
     ];
     let number = || prop_oneof![8 => Just(1), 1 => Just(0), 2 => 2..4u64];

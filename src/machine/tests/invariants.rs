@@ -313,7 +313,7 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
 /// Asserts that the counts in `PolicyTotals` match the stored rows, and that each policy has a unique revision.
 fn assert_policies(rows: &Memory) {
     let PolicyTotals { policies, identifiers, changes } = policy::load_totals(rows).unwrap();
-    let stored = policy::list(rows).unwrap();
+    let stored = policy::list_with_placeholders(rows).unwrap();
     assert_eq!(stored.len() as u64, policies, "wrong number of policies");
     assert!(policies <= POLICIES_MAX, "too many policies");
     let found: Vec<_> =
@@ -322,16 +322,21 @@ fn assert_policies(rows: &Memory) {
     for policy in &stored {
         let own = found.iter().filter(|(number, _)| *number == policy.record.number);
         assert_eq!(own.clone().count() as u64, policy.record.rows, "wrong number of terms rows");
-        let with_terms = own.filter(|(number, identifier)| {
+        let terms = own.map(|(number, identifier)| {
             let row = rows.get(Table::Register, &keys::terms_key(*number, identifier)).unwrap();
-            !codec::decode::<TermsRecord>(&row.unwrap()).unwrap().terms.is_empty()
+            codec::decode::<TermsRecord>(&row.unwrap()).unwrap().terms
         });
-        assert_eq!(
-            with_terms.count() as u64,
-            policy.record.identifiers,
-            "wrong number of identifiers"
-        );
+        let with_terms = terms.clone().filter(|terms| !terms.is_empty()).count() as u64;
+        assert_eq!(with_terms, policy.record.identifiers, "wrong number of identifiers");
+        let blocks = terms.filter(|terms| terms.block.is_some()).count() as u64;
+        assert_eq!(policy.record.blocks.unwrap_or(blocks), blocks, "wrong number of blocks");
+        if policy.record.is_placeholder() {
+            assert!(blocks > 0 && blocks == policy.record.rows, "a placeholder has only blocks");
+        }
     }
+    let numbers: BTreeSet<u64> = stored.iter().map(|stored| stored.record.number).collect();
+    assert_eq!(numbers.len(), stored.len(), "numbers must be unique");
+    let stored = policy::list(rows).unwrap();
     let revisions: BTreeSet<u64> = stored.iter().map(|stored| stored.record.revision).collect();
     assert_eq!(revisions.len(), stored.len(), "revisions must be unique");
     assert!(revisions.iter().all(|revision| (1..=changes).contains(revision)));
@@ -566,7 +571,7 @@ fn assert_tasks(rows: &Memory) {
         }
     }
     assert!(grants.is_empty(), "tasks without a grant");
-    let policies = policy::list(rows).unwrap();
+    let policies = policy::list_with_placeholders(rows).unwrap();
     for (key, value) in rows.table(Table::Register) {
         let Some((number, _)) = keys::split_terms(key) else { continue };
         let due_ms = codec::decode::<TermsRecord>(value).unwrap().due_ms();

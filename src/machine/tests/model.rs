@@ -55,9 +55,11 @@ pub(super) struct Model {
     key_usage: Vec<([u8; 16], SteadyMs, usize)>,
     /// The policies, by namespace and type.
     policies: BTreeMap<(NamespaceId, String), ModelPolicy>,
+    /// The blocks of the types that have no policy, by namespace and type.
+    blocks: BTreeMap<(NamespaceId, String), BTreeMap<String, IdentifierTerms>>,
     /// The number of deleted policies that still have customer terms stored. A later tick removes those terms.
     orphaned: u64,
-    /// Whether a policy was ever stored, even if it was removed since.
+    /// Whether a policy or a block was ever stored, even if it was removed since.
     had_policies: bool,
     tokens: BTreeMap<TokenId, TokenRecord>,
     token_changes: u64,
@@ -475,7 +477,9 @@ impl Model {
                 drop(self.policies.insert(key, old))
             }
             (old, Some(limits)) => {
-                let (plans, terms) = old.map(|old| (old.plans, old.terms)).unwrap_or_default();
+                let blocks = self.blocks.remove(&key).unwrap_or_default();
+                let (plans, terms) =
+                    old.map_or((BTreeMap::new(), blocks), |old| (old.plans, old.terms));
                 self.policies
                     .insert(key, ModelPolicy { limits, updated_ms: self.now_ms, plans, terms });
                 self.had_policies = true;
@@ -502,10 +506,15 @@ impl Model {
     fn set_terms(&mut self, SetTerms { namespace, change, author }: &SetTerms) -> Outcome {
         let [type_, identifier] =
             [&change.r#type, &change.identifier].map(|it| String::from(it.clone()));
-        let Some(policy) = self.policies.get_mut(&(*namespace, type_.clone())) else {
-            return Outcome::Rejected(Rejection::NoPolicy);
+        let key = (*namespace, type_.clone());
+        let (plans, terms) = match self.policies.get_mut(&key) {
+            Some(policy) => (&policy.plans, &mut policy.terms),
+            None if self.version >= SINCE_0_5 && change.changes_only_block() => {
+                (&BTreeMap::new(), self.blocks.entry(key).or_default())
+            }
+            None => return Outcome::Rejected(Rejection::NoPolicy),
         };
-        let before = policy.terms.get(&identifier).cloned().unwrap_or_default();
+        let before = terms.get(&identifier).cloned().unwrap_or_default();
         let mut after = before.clone();
         after.plan.take_if(|_| change.remove.contains(&Term::Plan));
         after.block.take_if(|_| change.remove.contains(&Term::Block));
@@ -515,12 +524,13 @@ impl Model {
         after.plan = change.plan.clone().map(String::from).or(after.plan);
         after.block = change.block.or(after.block);
         after.overrides.extend(change.overrides.clone());
-        if after.plan.as_ref().is_some_and(|plan| !policy.plans.contains_key(plan)) {
+        if after.plan.as_ref().is_some_and(|plan| !plans.contains_key(plan)) {
             return Outcome::Rejected(Rejection::UnknownPlan);
         }
         if after != before {
-            policy.terms.insert(identifier.clone(), after.clone());
-            policy.terms.retain(|_, terms| *terms != IdentifierTerms::default());
+            terms.insert(identifier.clone(), after.clone());
+            terms.retain(|_, terms| *terms != IdentifierTerms::default());
+            self.had_policies = true;
             let action = Action::Terms {
                 before: before.into(),
                 after: after.into(),
@@ -601,7 +611,15 @@ impl Model {
 
     fn decide(&mut self, check: &Check, count: CountMode) -> Outcome {
         let (limits, is_blocked) = match &check.limits {
+            // The name of no limiter here contains a type.
             CheckLimits::Own(limits) => (limits.to_vec(), false),
+            CheckLimits::OwnWithType(limits, type_) => {
+                let key = (check.object.namespace, type_.clone());
+                let terms =
+                    self.policies.get(&key).map(|policy| &policy.terms).or(self.blocks.get(&key));
+                let block = terms.and_then(|terms| terms.get(&check.identifier)?.block);
+                (limits.to_vec(), block.is_some() && self.version >= SINCE_0_5)
+            }
             CheckLimits::Policy(type_) => {
                 match self.policies.get(&(check.object.namespace, type_.clone())) {
                     Some(policy) => policy.resolve(&check.identifier),

@@ -37,7 +37,7 @@ codes! {
     BadCursor = 400, "bad_cursor", "the cursor is invalid, or belongs to another query or list";
     BrokenBody = 400, "broken_body", "the body is incomplete, or is not valid gzip data";
     CostExceedsLimit = 400, "cost_exceeds_limit", "the total `cost` for one identifier exceeds its limit",
-        "the cost exceeds the limit that applies, so it can never be allowed";
+        "the total cost for one identifier exceeds its limit, so it can never be allowed. Lower the cost, or raise the limit";
     ForeignId = 400, "foreign_id", "the object's id belongs to another binding";
     ImportExpired = 400, "import_expired", "the imported entry is older than the log's retention period";
     ImportFuture = 400, "import_future", "the imported entry's timestamp is in the future";
@@ -46,13 +46,13 @@ codes! {
     InvalidIdempotencyKey = 400, "invalid_idempotency_key", "the `Idempotency-Key` is malformed or repeated";
     InvalidParameter = 400, "invalid_parameter", "a parameter in the path or the query string is missing, unknown, repeated or invalid";
     MalformedJson = 400, "malformed_json", "the body is not a JSON object, or a string in it contains half of a surrogate pair";
-    NoPolicy = 400, "no_policy", "the check contains no `config`, and no policy exists for its `type`",
-        "no policy exists for the type: send a config, or create a policy with PUT /admin/policies";
+    NoPolicy = 400, "no_policy", "the request requires a policy, and none exists for its `type`",
+        "no policy is stored for the type. Store one with `tallykeep policy put`";
     NotTls = 400, "not_tls", "a plain HTTP request was sent to a TLS port", "this port uses TLS: use https://";
     OldHttpVersion = 400, "old_http_version", "an export was requested over HTTP/1.0, which cannot signal a truncated response";
     OtherClass = 400, "other_class", "the object belongs to another class";
     ReservationRequired = 400, "reservation_required", "a concurrency limit requires `/reserve`",
-        "a concurrency limit requires POST /reserve, because a check is never released";
+        "a concurrency limit counts a request until it ends, so call reserve instead of check (POST /reserve)";
     SlowBody = 400, "slow_body", "the body did not arrive in time";
     TooManyLimits = 400, "too_many_limits", "the identifier already has the maximum number of counters";
     UnknownLimit = 400, "unknown_limit", "the request names a limit that does not exist, or that was not reserved";
@@ -95,7 +95,9 @@ codes! {
     NodeUnreachable = 409, "node_unreachable", "the node is unreachable";
     NotAMember = 409, "not_a_member", "the node is not a member, or is not a voter";
     NotCaughtUp = 409, "not_caught_up", "the node has not caught up yet";
-    PlanInUse = 409, "plan_in_use", "the terms of an identifier name the plan, as its current or its pending plan";
+    PlanInUse = 409, "plan_in_use", "the terms of an identifier name the plan, as its current or its pending plan",
+        "identifiers still have this plan, as their current or their pending plan. Give them another plan first: \
+         `tallykeep terms list` shows them";
     PlansFull = 409, "plans_full", "the policy has the maximum number of plans";
     PoliciesFull = 409, "policies_full", "the maximum number of policies has been reached";
     ReservationExpired = 409, "reservation_expired", "the reservation has expired, so it cannot be extended or replayed",

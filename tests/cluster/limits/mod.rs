@@ -1,12 +1,14 @@
 //! Tests rate limiting and billing on real clusters.
 
 mod billing;
+mod blocks;
 mod confirmations;
 mod credits;
 mod decisions;
 mod fairness;
 mod idempotency;
 mod input;
+mod mistakes;
 mod policies;
 mod reservations;
 mod soft;

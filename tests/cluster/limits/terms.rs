@@ -135,7 +135,7 @@ async fn invalid_plans_and_per_customer_settings_are_rejected_without_effect() {
     let (api, now_ms) = (cluster.api(), now_ms(cluster.api()).await);
     let path = format!("{POLICY}/plans/pro");
     api.send(Method::PUT, 1, &path, r#"{"limits":{}}"#).await.problem(404, "not_found");
-    post(api, "/terms", json!({"block": {}})).await.problem(404, "not_found");
+    post(api, "/terms", json!({"plan": "pro"})).await.problem(404, "not_found");
     api.put(1, POLICY, &policy(100, now_ms)).await;
     let before = api.get_json(1, POLICY).await;
     for (limits, part) in [

@@ -171,7 +171,7 @@ mod tests {
             (
                 r#"{"order":"newest"}"#,
                 "invalid_field",
-                "order: unknown variant `newest`, expected `desc` or `asc`",
+                "order: unknown value `newest`, expected `desc` or `asc`",
             ),
             (r#"{"type":1}"#, "invalid_field", "type: expected a string"),
             (r#"{"ip":"1","ip":"1"}"#, "invalid_field", "duplicate field `ip`"),

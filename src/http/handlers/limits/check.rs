@@ -18,16 +18,18 @@ use tallykeep_machine::limits::terms::TermsRecord;
 use tallykeep_machine::limits::{policy, terms};
 use tallykeep_machine::{
     Charge, Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome,
-    Refund, RefundScope, Rejection, Reset,
+    Refund, RefundScope, Rejection, Reset, SINCE_0_5,
 };
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::TIME_MS_MAX;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::Limit;
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::terms::Terms;
 use tallykeep_runtime::deadline;
 
+use super::rejections;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::{iso_time, json_response};
 use crate::context::api::{Api, ApiState};
@@ -37,8 +39,7 @@ use crate::context::standard_headers::StandardHeaders;
 use crate::middleware::tail;
 
 /// The error message for a check with neither `config` nor `type`.
-const CONFIG_REQUIRED: &str =
-    r#"config is required: {"requests":…,"windowMs":…}; or a type that has a policy"#;
+const CONFIG_REQUIRED: &str = r#"config is required without a type: pass a type that has a policy (--type), or limits, as in "config":{"requests":100,"windowMs":60000} (--limit 100/1m)"#;
 
 /// `X-RateLimit-Limit`: the limit that was applied.
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
@@ -80,15 +81,15 @@ pub(crate) async fn check(
     let WriteRequest { scope, key, body } = request;
     let check = build_check(&scope, body.parse(parse_check)?)?;
     let mut subject = api.tail.capture_subject(&check.object, &check.identifier);
-    let type_ = policy_type(&check);
-    let is_guide = matches!(&check.limits, CheckLimits::Own(limits)
-        if matches!(&limits[..], [limit] if limit.is_basic_fixed_window()));
-    let form = if is_guide { ResponseForm::Guide } else { form };
-    let result = api.proposer.check(key, check).await;
+    let result = api.proposer.check(key, check.clone()).await;
+    let mut is_guide = matches!(check.limits.own().map(|own| &own[..]), Some([limit]) if limit.is_basic_fixed_window());
     if let Ok(OperationResult { outcome: Outcome::Checked(decision), .. }) = &result {
         tail::mark_would_deny(subject.as_mut_slice(), slice::from_ref(decision));
+        // The guide has no blocks, and its form could express neither their reason nor an endless wait.
+        is_guide &= decision.limit_decision.reason != Some(DenialReason::Blocked);
     }
-    let response = to_check_response(&api, result, type_, form);
+    let form = if is_guide { ResponseForm::Guide } else { form };
+    let response = to_check_response(&api, result, &check, form);
     Ok(tail::attach_subjects(subject, response.into_response()))
 }
 
@@ -97,11 +98,11 @@ pub(crate) async fn charge(State(api): ApiState, request: WriteRequest) -> HttpR
     let WriteRequest { scope, key, body } = request;
     let charge = build_charge(&scope, body.parse_strict()?)?;
     let subject = api.tail.capture_subject(&charge.check.object, &charge.check.identifier);
-    let type_ = policy_type(&charge.check);
+    let check = charge.check.clone();
     let result = api.proposer.execute(key, Operation::Charge(charge)).await;
     Ok(tail::attach_subjects(
         subject,
-        to_check_response(&api, result, type_, ResponseForm::Full).into_response(),
+        to_check_response(&api, result, &check, ResponseForm::Full).into_response(),
     ))
 }
 
@@ -113,7 +114,13 @@ pub(crate) async fn refund(State(api): ApiState, request: WriteRequest) -> HttpR
     // The response to a refund reveals the policy's limit names.
     r#type.as_ref().map_or(Ok(()), |type_| scope.authorize_policy(type_, &identifier))?;
     let subject = api.tail.capture_subject(&object, &identifier);
-    let scope = match r#type.map(Into::into).or_else(|| object.policy_type(&identifier)) {
+    let type_ = r#type.map(String::from).or_else(|| object.find_type(&identifier).map(Into::into));
+    let namespace = object.namespace;
+    let names = Vec::from_iter(amount.by_name.keys().cloned());
+    let explain = |rejection| {
+        rejections::explain_names(&api, namespace, type_.as_deref(), &identifier, &names, rejection)
+    };
+    let scope = match type_.clone() {
         Some(type_) if scope.restrictions.has_scope(Scopes::BILLING) => {
             let at_ms = time.map(TimeMs::get);
             let author = scope.restrictions.token_name();
@@ -127,9 +134,9 @@ pub(crate) async fn refund(State(api): ApiState, request: WriteRequest) -> HttpR
         type_ => RefundScope::All(type_),
     };
     let amount = amount.zero_unnamed_limits();
-    let refund = Refund { scope, object, identifier: identifier.into(), amount };
+    let refund = Refund { scope, object, identifier: identifier.clone().into(), amount };
     let result = api.proposer.execute(key, Operation::Refund(refund)).await;
-    Ok(tail::attach_subjects(subject, to_refund_response(result).into_response()))
+    Ok(tail::attach_subjects(subject, to_refund_response(result, explain).into_response()))
 }
 
 /// `POST /reset`: resets the limiter that a check would use.
@@ -143,42 +150,61 @@ pub(crate) async fn reset(State(api): ApiState, request: WriteRequest) -> HttpRe
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     let subject = api.tail.capture_subject(&object, &identifier);
     let type_ = r#type.filter(|type_| scope.authorize_policy(type_, &identifier).is_ok());
-    let type_ = type_.map(Into::into).or_else(|| object.policy_type(&identifier));
+    let type_ = type_.map(Into::into).or_else(|| object.find_type(&identifier).map(Into::into));
     let reset =
         Reset { object, identifier: identifier.into(), type_, limit: limit.map(Into::into) };
-    let result = api.proposer.execute(key, Operation::Reset(reset)).await;
-    let response = to_reset_response(result, scope.object.is_none());
+    let result = api.proposer.execute(key, Operation::Reset(reset.clone())).await;
+    let Reset { object, identifier, type_, limit } = reset;
+    let explain = |rejection| {
+        rejections::explain_names(
+            &api,
+            object.namespace,
+            type_.as_deref(),
+            &identifier,
+            limit.as_slice(),
+            rejection,
+        )
+    };
+    let response = to_reset_response(result, scope.object.is_none(), explain);
     Ok(tail::attach_subjects(subject, response.into_response()))
 }
 
-/// Builds the response to a check or a charge. `type_` is the policy's type, if the request specified no limits.
+/// Builds the response to a check or a charge.
 fn to_check_response(
     api: &Api,
     result: Result<OperationResult>,
-    type_: Option<String>,
+    check: &Check,
     form: ResponseForm,
 ) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
-    let decision = to_decision(outcome, type_.as_deref())?;
+    let decision =
+        to_decision(outcome, |rejection| rejections::explain_check(api, check, rejection))?;
     Ok(mark_replayed(decision_response(api.standard_headers, &decision, form)?, replayed))
 }
 
-/// Returns the decision in the outcome of a check or a charge. `type_` is as in [`explain_rejection`].
-pub(crate) fn to_decision(outcome: Outcome, type_: Option<&str>) -> Result<Decision> {
+/// Returns the decision in the outcome of a check or a charge, or else the error that `explain` returns for its rejection.
+pub(crate) fn to_decision(
+    outcome: Outcome,
+    explain: impl FnOnce(Rejection) -> Error,
+) -> Result<Decision> {
     match outcome {
         Outcome::Checked(decision) => Ok(decision),
-        Outcome::Rejected(rejection) => Err(explain_rejection(rejection, type_)),
+        Outcome::Rejected(rejection) => Err(explain(rejection)),
         other => Err(error::from_outcome(&other)),
     }
 }
 
-fn to_refund_response(result: Result<OperationResult>) -> HttpResult {
+fn to_refund_response(
+    result: Result<OperationResult>,
+    explain: impl FnOnce(Rejection) -> Error,
+) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
         Outcome::Refunded { requests, unmatched, metered } => Ok(mark_replayed(
             json_response(&api::RefundResponse { refunded: requests, unmatched, metered }),
             replayed,
         )),
+        Outcome::Rejected(rejection) => Err(Problem(explain(rejection))),
         other => Err(Problem(error::from_outcome(&other))),
     }
 }
@@ -216,6 +242,11 @@ pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check
         (Some(limits), _) if limits.iter().any(|limit| limit.metered) => {
             return Err(Error::invalid_field("config: only a policy's limit can be metered"));
         }
+        (Some(limits), Some(type_))
+            if scope.version >= SINCE_0_5 && object.find_type(&identifier) != Some(&type_) =>
+        {
+            CheckLimits::OwnWithType(limits, type_.into())
+        }
         (Some(limits), _) => CheckLimits::Own(limits),
         (None, Some(type_)) => {
             scope.authorize_policy(&type_, &identifier)?;
@@ -225,14 +256,6 @@ pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check
     };
     let cost = cost.unwrap_or_default();
     Ok(Check { object, identifier: identifier.into(), cost, limits })
-}
-
-/// Returns the type whose policy applies, or `None` if the check specifies its own limits.
-pub(crate) fn policy_type(check: &Check) -> Option<String> {
-    match &check.limits {
-        CheckLimits::Policy(type_) => Some(type_.clone()),
-        CheckLimits::Own(_) => None,
-    }
 }
 
 /// Returns the policy limits for the `checks` that specify no limits. Each policy, each plan and each identifier
@@ -312,23 +335,14 @@ fn to_applied_limits(type_: &str, identifier: Option<&str>, rule: &Rule) -> api:
     }
 }
 
-/// Returns the error for a rejected check. `type_` is the policy's type, if the check specified no limits.
-pub(crate) fn explain_rejection(rejection: Rejection, type_: Option<&str>) -> Error {
-    let type_ = match type_ {
-        Some(type_) if rejection == Rejection::NoPolicy => type_,
-        _ => return error::from_rejection(rejection),
-    };
-    let message = format!(
-        "no policy is stored for the type {type_:?}: send a config, or store one with \
-         PUT /admin/policies"
-    );
-    Error::new(Code::NoPolicy, message)
-}
-
 /// Builds the response to a reset. If the URL names an object, the response is exactly as in the Durable Objects guide.
 /// For plain `/reset` (`at_root`), it adds `X-RateLimit-Existed`, because a request that omits `type` can select the
 /// wrong limiter.
-fn to_reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResult {
+fn to_reset_response(
+    result: Result<OperationResult>,
+    at_root: bool,
+    explain: impl FnOnce(Rejection) -> Error,
+) -> HttpResult {
     let OperationResult { outcome, replayed } = result?;
     match outcome {
         Outcome::Reset { existed } => {
@@ -337,6 +351,7 @@ fn to_reset_response(result: Result<OperationResult>, at_root: bool) -> HttpResu
             response.headers_mut().extend(at_root.then_some((EXISTED, existed)));
             Ok(mark_replayed(response, replayed))
         }
+        Outcome::Rejected(rejection) => Err(Problem(explain(rejection))),
         other => Err(Problem(error::from_outcome(&other))),
     }
 }
@@ -433,8 +448,6 @@ pub(crate) fn to_api_decision(decision: &Decision) -> api::Decision {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-
-    use tallykeep_primitives::denial::DenialReason;
 
     use super::*;
     use crate::tests::{header, text};

@@ -62,7 +62,10 @@ pub(super) fn list_reasons(
     let mut reasons = Vec::new();
     match change {
         Change::Limits(limits) | Change::ImportedLimits(limits) => {
-            for old in record.limits.iter().filter(|old| !limits.contains(old)) {
+            // Metered limits are known to be unused. Unmetered counts have no totals, so any of them may be in use.
+            let may_be_used = |old: &&Limit| is_in_use || !old.metered;
+            for old in record.limits.iter().filter(|old| !limits.contains(old)).filter(may_be_used)
+            {
                 let keeps_count = limits.iter().any(|new| new.shares_counter(old));
                 if !keeps_count && matches!(change, Change::Limits(_)) {
                     reasons.push(format!(
@@ -74,7 +77,7 @@ pub(super) fn list_reasons(
                 if old.overage.is_some() && new.is_some_and(|new| new.overage.is_none()) {
                     reasons.push(format!("The limit {old} would lose its cap."));
                 }
-                if old.metered && is_in_use {
+                if old.metered {
                     reasons.extend(list_allowance_losses(old, new, &totals));
                 }
             }

@@ -4,9 +4,11 @@ use axum::extract::{Request, State};
 use serde::Serialize;
 
 use tallykeep_api_types as api;
+use tallykeep_machine::limits::policy;
 use tallykeep_machine::{ChangeGrant, GrantAction, NewGrant, Operation, Outcome, View};
 use tallykeep_primitives::bounded::{Requests, TimeMs};
 use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::spreadsheet::Cell;
 use tallykeep_query::SnapshotSource;
 use tallykeep_query::limits::accounts::AccountFilter;
@@ -14,6 +16,7 @@ use tallykeep_query::limits::grants::{self, AccountGrant};
 use tallykeep_query::limits::usage::Cursor;
 
 use super::listing::{self, Listing};
+use super::rejections;
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::GrantsParameters;
@@ -120,9 +123,23 @@ async fn change_grant(
 ) -> HttpResult {
     let namespace = scope.allowed_limiter(Some(&type_), &identifier)?.namespace;
     let author = scope.restrictions.token_name();
-    let change = ChangeGrant { namespace, type_, identifier, id, author, action };
-    match api.proposer.execute(None, Operation::ChangeGrant(change)).await?.outcome {
-        Outcome::Grant { grant, is_replay } => Ok(mark_replayed(json_response(&grant), is_replay)),
-        other => Err(error::from_outcome(&other).into()),
+    let change = ChangeGrant {
+        namespace,
+        type_: type_.clone(),
+        identifier,
+        id,
+        author,
+        action: action.clone(),
+    };
+    match (api.proposer.execute(None, Operation::ChangeGrant(change)).await?.outcome, action) {
+        (Outcome::Grant { grant, is_replay }, _) => {
+            Ok(mark_replayed(json_response(&grant), is_replay))
+        }
+        (Outcome::Rejected(rejection), GrantAction::Create(new)) => {
+            let policy = api.cluster.read(|view| policy::find(view, namespace, &type_)).await?;
+            let limits = policy.map_or(Limits::NONE, |policy| policy.limits);
+            Err(rejections::explain_grant(&type_, &new.limit, &limits, rejection).into())
+        }
+        (other, _) => Err(error::from_outcome(&other).into()),
     }
 }

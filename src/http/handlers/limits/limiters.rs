@@ -44,8 +44,10 @@ pub(crate) async fn show(api: ClientApi, target: Target, query: LimiterParameter
         identifier = Some(rest.to_owned());
     }
     let object = ObjectRef { name, ..object };
-    let type_ =
-        query.r#type.map(String::from).or_else(|| object.policy_type(identifier.as_deref()?));
+    let type_ = query
+        .r#type
+        .map(String::from)
+        .or_else(|| object.find_type(identifier.as_deref()?).map(Into::into));
     let (rule, account) = match &type_ {
         Some(type_) => {
             let identifier = identifier.as_deref().unwrap_or("");
@@ -179,7 +181,8 @@ mod tests {
     #[test]
     fn the_policy_type_is_derived_by_removing_the_identifier_suffix_from_the_object_name() {
         let namespace = tallykeep_machine::Namespace::new("n");
-        let type_from_name = |name, identifier| namespace.object(name).policy_type(identifier);
+        let type_from_name =
+            |name, identifier| namespace.object(name).find_type(identifier).map(String::from);
         assert_eq!(type_from_name("wix:u", "u").as_deref(), Some("wix"));
         assert_eq!(type_from_name("a:b:::1", "::1").as_deref(), Some("a:b"));
         assert_eq!(type_from_name("u", "u"), None);

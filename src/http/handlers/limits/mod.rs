@@ -10,6 +10,7 @@ pub(crate) mod holds;
 pub(crate) mod limiters;
 mod listing;
 pub(crate) mod policies;
+pub(crate) mod rejections;
 pub(crate) mod reserve;
 pub(crate) mod restarts;
 pub(crate) mod terms;

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use tallykeep_api_types::{
     DeleteResponse, IdentifierTerms, NewPlan, NewPolicy, Plan, Policies, Policy, StoreResponse,
-    TermsPage,
+    TermsPage, TypeWithoutPolicy,
 };
 use tallykeep_machine::limits::billing::TypeTotals;
 use tallykeep_machine::limits::plan::{self, PlanRecord};
@@ -35,6 +35,7 @@ use crate::bindings::{Binding, Class};
 use crate::bounds::TERMS_LIMIT_MAX;
 use crate::context::api::{Api, ApiState};
 use crate::handlers::limits::confirmation::{self, Change};
+use crate::handlers::limits::rejections::describe_missing_policy;
 use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::{add_audit_detail, set_audit_details};
@@ -86,10 +87,12 @@ impl<'a> PolicyTarget<'a> {
         read: impl Fn(&dyn View, PolicyRecord) -> io::Result<T>,
     ) -> Result<T> {
         let read = |view: &dyn View| self.find(view)?.map(|policy| read(view, policy)).transpose();
-        api.cluster.read(read).await?.ok_or_else(|| {
-            let Self { binding: Binding { name, .. }, type_ } = self;
-            Error::not_found(format!("no policy is stored for the type {type_:?} of {name}"))
-        })
+        api.cluster.read(read).await?.ok_or_else(|| self.missing_error())
+    }
+
+    fn missing_error(&self) -> Error {
+        let message = describe_missing_policy(&self.type_, "100/1m");
+        Error::not_found(format!("{}: {message}", self.binding.name))
     }
 }
 
@@ -106,11 +109,24 @@ pub(crate) async fn list(State(api): ApiState, query: BindingParameters) -> Http
     let requested = query.binding.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
     let requested = requested.transpose()?.map(|binding| binding.namespace.id());
     let read = |view: &dyn View| {
-        let stored = policy::list(view)?.into_iter();
-        let stored = stored.filter(|stored| requested.is_none_or(|id| id == stored.namespace));
-        stored.map(|stored| to_api_policy(&api, view, stored)).collect()
+        let mut listed = Policies { policies: Vec::new(), types_without_policy: Vec::new() };
+        let stored = policy::list_with_placeholders(view)?.into_iter();
+        for stored in stored.filter(|stored| requested.is_none_or(|id| id == stored.namespace)) {
+            let is_placeholder = stored.record.is_placeholder();
+            match to_api_policy(&api, view, stored)? {
+                Policy { binding, r#type, identifiers, .. } if is_placeholder => {
+                    listed.types_without_policy.push(TypeWithoutPolicy {
+                        binding,
+                        r#type,
+                        blocks: identifiers,
+                    });
+                }
+                policy => listed.policies.push(policy),
+            }
+        }
+        Ok(listed)
     };
-    Ok(json_response(&Policies { policies: api.cluster.read(read).await? }))
+    Ok(json_response(&api.cluster.read(read).await?))
 }
 
 /// `GET /admin/policies/{type}`: returns the policy of a type, with its plans.
@@ -268,10 +284,13 @@ pub(crate) async fn list_terms(
     let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
     let limit = query.limit.map_or(TERMS_LIMIT_MAX, |limit| limit.get() as usize);
     let first = query.cursor.as_deref().unwrap_or_default();
-    let read = |view: &dyn View, policy| {
-        run_in_place(|| terms::list(view, &policy, first, limit + 1, api.cluster.now_ms()))
+    let read = |view: &dyn View| {
+        let policy =
+            policy::find_with_placeholder(view, target.binding.namespace.id(), &target.type_)?;
+        let list = |policy| terms::list(view, &policy, first, limit + 1, api.cluster.now_ms());
+        run_in_place(|| policy.map(list).transpose())
     };
-    let mut rows = target.read(&api, read).await?;
+    let mut rows = api.cluster.read(read).await?.ok_or_else(|| target.missing_error())?;
     let cursor = (rows.len() > limit).then(|| rows.remove(limit).0);
     let rows = rows.into_iter().filter(|(_, terms)| !terms.is_empty());
     let identifiers = rows.map(|(identifier, terms)| IdentifierTerms { identifier, terms });

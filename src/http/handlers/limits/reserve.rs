@@ -19,12 +19,14 @@ use tallykeep_machine::limits::reservation;
 use tallykeep_machine::limits::reservation::{ReservationRecord, ReservedCounts};
 use tallykeep_machine::{
     Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewReservation, Operation,
-    OperationResult, Outcome, Reservation, ReservationState, Reserve, Settle, Settlement, View,
+    OperationResult, Outcome, Rejection, Reservation, ReservationState, Reserve, Settle,
+    Settlement, View,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::deadline;
 
 use super::check::{self, ResponseForm};
+use super::rejections::{self, format_names};
 use crate::base::body::Payload;
 use crate::base::budget::Client;
 use crate::base::error::{self, HttpResult, Problem};
@@ -61,7 +63,7 @@ pub(crate) async fn reserve_batch(
         Ok((all, is_single)) => AtomicRequest::new(&api, &all.checks, *is_single),
         Err(_) => {
             let subjects = api.tail.capture_subjects([None].into_iter());
-            AtomicRequest { types: Vec::new(), is_single: true, subjects }
+            AtomicRequest { checks: Vec::new(), is_single: true, subjects }
         }
     });
     let mut requests: Vec<_> = requests.collect();
@@ -74,7 +76,7 @@ pub(crate) async fn reserve_batch(
                 problem.expired_reservation = Some(Uuid::from_bytes(id).to_string());
                 return Ok(ReserveResult::Failed(problem));
             }
-            let (decision, Decision { limit_decision, .. }) = request.describe(outcome)?;
+            let (decision, Decision { limit_decision, .. }) = request.describe(&api, outcome)?;
             let status = if limit_decision.allowed { 200 } else { 429 };
             Ok(ReserveResult::Decided { status, limit: limit_decision.limit, decision, replayed })
         });
@@ -139,8 +141,7 @@ fn with_check_index(index: usize, error: Error) -> Error {
 
 /// What the response to an atomic request needs to know about its checks.
 struct AtomicRequest {
-    /// The policy type of each check that specifies no limits.
-    types: Vec<Option<String>>,
+    checks: Vec<Check>,
     /// Whether the request is a single check rather than a list.
     is_single: bool,
     subjects: Vec<Subject>,
@@ -149,16 +150,16 @@ struct AtomicRequest {
 impl AtomicRequest {
     fn new(api: &Api, checks: &[Check], is_single: bool) -> Self {
         let subjects = api.tail.capture_subjects(checks.iter().map(Some));
-        Self { types: checks.iter().map(check::policy_type).collect(), is_single, subjects }
+        Self { checks: checks.to_vec(), is_single, subjects }
     }
 
     /// Returns the body for the request's outcome, without `policies`, and the decision of its most restrictive check.
-    fn describe(&mut self, outcome: Outcome) -> Result<(AtomicDecision, Decision)> {
+    fn describe(&mut self, api: &Api, outcome: Outcome) -> Result<(AtomicDecision, Decision)> {
         let (decisions, reservation) = match outcome {
             Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
             Outcome::CheckRejected { position, rejection } => {
                 let at = position as usize;
-                let error = check::explain_rejection(rejection, self.types[at].as_deref());
+                let error = rejections::explain_check(api, &self.checks[at], rejection);
                 return Err(if self.is_single { error } else { with_check_index(at, error) });
             }
             other => return Err(error::from_outcome(&other)),
@@ -201,7 +202,7 @@ pub(crate) async fn check_atomically(
     let respond = async {
         let policies = check::read_policy_limits(api, all.checks.iter().collect()).await?;
         let executed = api.proposer.execute(key, Operation::CheckAll(all)).await?;
-        let (shown, deciding) = request.describe(executed.outcome)?;
+        let (shown, deciding) = request.describe(api, executed.outcome)?;
         let shown = AtomicDecision { policies, ..shown };
         let standard = api.standard_headers;
         let response = json_response(&shown);
@@ -237,8 +238,45 @@ pub(crate) async fn commit(
         // Ignoring a misspelled `cost` would irreversibly charge the reserved cost.
         _ => body.parse_strict()?,
     };
+    let id = authorize_path(&api, &scope, &uri).await?;
     let settlement = Settlement::Commit { cost, is_failed: failed };
-    Ok(json_response(&settle(&api, scope, &uri, settlement).await?))
+    let operation = build_settlement(&scope, id, settlement.clone());
+    let outcome = api.proposer.execute(None, operation).await?.outcome;
+    if is_unknown_limit(&outcome) {
+        api.cluster.reads().barrier(deadline::current()).await?;
+        let (error, unknown_limits) = explain_unknown_limits(&api, &scope, &id, &settlement);
+        return Ok(Problem(error).into_response_with(unknown_limits));
+    }
+    Ok(json_response(&to_settled(id, outcome)?))
+}
+
+fn is_unknown_limit(outcome: &Outcome) -> bool {
+    *outcome == Outcome::Rejected(Rejection::UnknownLimit)
+}
+
+/// Returns the error for a commit whose cost names limits that were not reserved, and those names, so that the client can
+/// commit the rest. The caller must have passed a read barrier, because this node may not have stored the reservation yet.
+fn explain_unknown_limits(
+    api: &Api,
+    scope: &ObjectScope,
+    id: &[u8; 16],
+    settlement: &Settlement,
+) -> (Error, Vec<String>) {
+    let open = match reservation::find(api.cluster.state(), scope.namespace.id(), None, id) {
+        Ok(record) => record.and_then(|record| record.open),
+        Err(error) => return (Error::read_failed(error), Vec::new()),
+    };
+    let (Some(open), Settlement::Commit { cost: Some(cost), .. }) = (open, settlement) else {
+        return (Code::UnknownLimit.into(), Vec::new());
+    };
+    let unknown = Vec::from_iter(open.list_unreserved_limits(cost).cloned());
+    let message = format!(
+        "the cost names {}, but the reservation includes only these named limits: {}. Correct the name, or reserve that \
+         limit too, if only with a cost of 0",
+        format_names(&unknown),
+        format_names(BTreeSet::from_iter(open.list_limit_names())),
+    );
+    (Error::new(Code::UnknownLimit, message), unknown)
 }
 
 /// `POST /reservations/{reservation}/release`: refunds the whole reserved cost.
@@ -321,11 +359,23 @@ pub(crate) async fn settle_batch(
         (id, settlement) => Ok(build_settlement(&scope, id, settlement)),
     });
     let executed = batch::execute_batch(&api, None, operations.collect()).await?;
+    if executed.iter().flatten().any(|result| is_unknown_limit(&result.outcome)) {
+        // The other items have been applied, so the error must not say that nothing was changed.
+        let barrier = api.cluster.reads().barrier(deadline::current()).await;
+        barrier.map_err(|_| Error::unknown_outcome())?;
+    }
     let results = items.into_iter().zip(executed).map(|(item, result)| {
-        match item.and_then(|(id, _)| to_settled(id, result?.outcome)) {
-            Ok(reservation) => SettleResult::Settled { status: 200, reservation },
-            Err(error) => SettleResult::Failed(error::to_item_problem(&error)),
-        }
+        let settled = item.and_then(|(id, settlement)| {
+            let outcome = result?.outcome;
+            if is_unknown_limit(&outcome) {
+                let (error, unknown_limits) =
+                    explain_unknown_limits(&api, &scope, &id, &settlement);
+                let problem = api::Problem { unknown_limits, ..error::to_item_problem(&error) };
+                return Ok(SettleResult::Failed(problem));
+            }
+            Ok(SettleResult::Settled { status: 200, reservation: to_settled(id, outcome)? })
+        });
+        settled.unwrap_or_else(|error| SettleResult::Failed(error::to_item_problem(&error)))
     });
     Ok(json_response(&api::Results { results: results.collect() }))
 }

@@ -6,13 +6,17 @@ use axum::extract::State;
 use tallykeep_api_types::{IdentifierTerms, TermsResponse};
 use tallykeep_machine::format::LATE_USAGE_MS_MAX;
 use tallykeep_machine::limits::limiter::Rule;
-use tallykeep_machine::{NamespaceId, Operation, OperationResult, Outcome, SetTerms, View};
+use tallykeep_machine::limits::{plan, policy, terms};
+use tallykeep_machine::{
+    NamespaceId, Operation, OperationResult, Outcome, Rejection, SINCE_0_5, SetTerms, View,
+};
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::{Limit, validate_anchor_time};
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::terms::{LimitChange, Term, TermsChange};
 
+use super::rejections::{describe_missing_policy, format_names};
 use super::{confirmation, envoy};
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::IdentifierParameters;
@@ -28,9 +32,12 @@ pub(crate) async fn show(
     IdentifierParameters { r#type, identifier }: IdentifierParameters,
 ) -> HttpResult {
     let namespace = scope.allowed_limiter(Some(&r#type), &identifier)?.namespace;
-    let mut response = read_terms(&api, namespace, &r#type, &identifier).await?;
+    let (mut response, has_policy) = read_terms(&api, namespace, &r#type, &identifier).await?;
+    if !has_policy && response.entry.terms.is_empty() {
+        return Err(missing_policy_error(&r#type).into());
+    }
     let mismatch = envoy::find_identifier_mismatch(&api, namespace, &r#type, &identifier).await?;
-    response.warning = mismatch.map(|mismatch| mismatch.reason);
+    response.warning = mismatch.map(|mismatch| mismatch.reason).or(response.warning);
     Ok(json_response(&response))
 }
 
@@ -40,7 +47,10 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
     let change: TermsChange = body.parse_strict()?;
     let TermsChange { r#type, identifier, .. } = &change;
     let namespace = scope.allowed_limiter(Some(r#type), identifier)?.namespace;
-    let before = read_terms(&api, namespace, r#type, identifier).await?;
+    let (before, has_policy) = read_terms(&api, namespace, r#type, identifier).await?;
+    if !has_policy && !change.changes_only_block() {
+        return Err(missing_policy_error(r#type).into());
+    }
     let changes_override_or_block = change.block.is_some()
         || change.remove.contains(&Term::Block)
         || !change.overrides.is_empty()
@@ -54,6 +64,9 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
         return Err(Error::new(Code::ScopeMissing, message).into());
     }
     validate(&change, &before, api.cluster.now_ms()).map_err(Error::invalid_field)?;
+    if !has_policy {
+        api.proposer.require_version(SINCE_0_5).await?;
+    }
     let losses = confirmation::list_cap_losses(&before.entry.terms.overrides, &change.overrides);
     if !losses.is_empty() && !change.confirm {
         return Err(error::confirmation_error(&losses).into());
@@ -71,11 +84,28 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
         api.proposer.execute(key, Operation::SetTerms(set.into())).await?;
     match outcome {
         Outcome::Done => {
-            let after = read_terms(&api, namespace, r#type, identifier).await?;
+            let (after, _) = read_terms(&api, namespace, r#type, identifier).await?;
+            let warning = warning.or(after.warning);
             Ok(mark_replayed(json_response(&TermsResponse { warning, ..after }), replayed))
+        }
+        Outcome::Rejected(Rejection::UnknownPlan) => {
+            let read = |view: &dyn View| match policy::find(view, namespace, r#type)? {
+                Some(policy) => plan::list(view, policy.number),
+                None => Ok(Vec::new()),
+            };
+            let plans = api.cluster.read(read).await?;
+            let message = format!(
+                "the policy has no plan with this name. Its plans are: {}. `tallykeep plans put` creates one",
+                format_names(plans.iter().map(|(name, _)| name))
+            );
+            Err(Error::new(Code::UnknownPlan, message).into())
         }
         other => Err(error::from_outcome(&other).into()),
     }
+}
+
+fn missing_policy_error(type_: &str) -> Error {
+    Error::not_found(describe_missing_policy(type_, "100/1m"))
 }
 
 /// Checks that every part of `change` can have the effect that it states.
@@ -120,16 +150,29 @@ fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result
     validate_anchor_time(billing_period.as_ref().and_then(|period| period.anchor_time))
 }
 
+/// Reads an identifier's terms. Also returns whether the type has a policy, without which the only possible term is a block.
 async fn read_terms(
     api: &Api,
     namespace: NamespaceId,
     type_: &str,
     identifier: &str,
-) -> Result<TermsResponse> {
-    let read =
-        |view: &dyn View| Rule::load(view, namespace, type_, identifier, api.cluster.now_ms());
-    let missing = || Error::not_found(format!("no policy is stored for the type {type_:?}"));
-    let Rule { limits, terms, .. } = api.cluster.read(read).await?.ok_or_else(missing)?;
+) -> Result<(TermsResponse, bool)> {
+    let read = |view: &dyn View| {
+        let Some(policy) = policy::find_with_placeholder(view, namespace, type_)? else {
+            return Ok((Rule::default(), false));
+        };
+        let has_policy = !policy.is_placeholder();
+        let record = terms::find(view, &policy, identifier, api.cluster.now_ms())?;
+        Ok((Rule::new(view, policy, record)?, has_policy))
+    };
+    let (Rule { limits, terms, .. }, has_policy) = api.cluster.read(read).await?;
+    // Nothing else would reveal a misspelt type.
+    let warning = (!has_policy).then(|| {
+        format!("the type {type_:?} has no policy, so a block stops only checks that pass exactly this type with their own limits")
+    });
     let entry = IdentifierTerms { identifier: identifier.to_owned(), terms };
-    Ok(TermsResponse { r#type: type_.to_owned(), entry, limits: limits.into(), warning: None })
+    Ok((
+        TermsResponse { r#type: type_.to_owned(), entry, limits: limits.into(), warning },
+        has_policy,
+    ))
 }

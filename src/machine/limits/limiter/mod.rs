@@ -109,12 +109,11 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Returns true if the reservation includes the limit with this name.
-    pub(super) fn has_limit(&self, name: &str) -> bool {
-        let has_name = |limit: &Limit| limit.name.as_deref() == Some(name);
-        self.unmetered.iter().any(|claim| has_name(&claim.limit))
-            || self.metered.iter().any(|claim| has_name(&claim.limit))
-            || self.uncounted.iter().any(|uncounted| uncounted == name)
+    /// Returns the names of the limits that the reservation includes.
+    pub(super) fn list_names(&self) -> impl Iterator<Item = &String> {
+        let unmetered = self.unmetered.iter().flat_map(|claim| &claim.limit.name);
+        let metered = self.metered.iter().flat_map(|claim| &claim.limit.name);
+        unmetered.chain(metered).chain(&self.uncounted)
     }
 }
 
@@ -475,7 +474,9 @@ fn validate_refund<'a>(
     let Refund { scope, object, identifier, .. } = refund;
     let load_rule = |type_| Rule::load(&tx.rows, object.namespace, type_, identifier, tx.now_ms());
     let rule = match scope {
-        RefundScope::Charged(CheckLimits::Own(limits)) => Some(Rule::from_config(limits)),
+        RefundScope::Charged(CheckLimits::Own(limits) | CheckLimits::OwnWithType(limits, _)) => {
+            Some(Rule::from_config(limits))
+        }
         RefundScope::Charged(CheckLimits::Policy(type_)) | RefundScope::Billed { type_, .. } => {
             load_rule(type_)?
         }

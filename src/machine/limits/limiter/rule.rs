@@ -11,7 +11,6 @@ use tallykeep_primitives::limit::{Algorithm, Limit};
 use tallykeep_primitives::terms::{LimitChange, Terms};
 
 use super::{CountMode, Counter, Counters};
-use crate::Transaction;
 use crate::command::{Check, CheckLimits};
 use crate::error::ApplyResult;
 use crate::limits::billing::Account;
@@ -21,6 +20,7 @@ use crate::limits::{plan, terms};
 use crate::object::NamespaceId;
 use crate::outcome::{Decision, LimitDecision, Rejection};
 use crate::table::View;
+use crate::{SINCE_0_5, Transaction};
 
 /// The limits that govern an identifier's requests.
 #[derive(Clone, Debug, Default)]
@@ -115,7 +115,8 @@ impl Rule<'static> {
         identifier: &str,
         now_ms: u64,
     ) -> io::Result<Option<Self>> {
-        let Some(policy) = policy::find_cached(tx, namespace, type_)? else { return Ok(None) };
+        let policy = policy::find_cached(tx, namespace, type_, |record| !record.is_placeholder())?;
+        let Some(policy) = policy else { return Ok(None) };
         let record = terms::find(&tx.rows, &policy, identifier, now_ms)?;
         Self::new(&tx.rows, policy, record).map(Some)
     }
@@ -127,11 +128,37 @@ impl<'a> Rule<'a> {
         Self { limits: limits.into(), is_config: true, ..Self::default() }
     }
 
+    /// Adds the block of a check's identifier, if there is one, to the rule of its own limits. No other term applies to them.
+    pub(crate) fn with_block(
+        mut self,
+        tx: &Transaction,
+        check: &Check,
+        now_ms: u64,
+    ) -> io::Result<Self> {
+        let namespace = check.object.namespace;
+        if *tx.version >= SINCE_0_5
+            && let Some(type_) = check.find_type()
+            && let Some(policy) =
+                policy::find_cached(tx, namespace, type_, PolicyRecord::may_have_blocks)?
+        {
+            self.terms.block =
+                terms::find(&tx.rows, &policy, &check.identifier, now_ms)?.terms.block;
+        }
+        if let Some(changed_ms) = self.terms.next_change_ms() {
+            let limits = self.limits.to_vec().into();
+            self.next =
+                Some(Box::new(Rule { limits, is_config: true, changed_ms, ..Rule::default() }));
+        }
+        Ok(self)
+    }
+
     /// Resolves the rule for a check, with only the limits that its cost consults (rules 5 and 6).
     pub(crate) fn for_check(tx: &Transaction, check: &'a Check, now_ms: u64) -> ApplyResult<Self> {
         let Check { object, identifier, cost, limits } = check;
         let rule = match limits {
-            CheckLimits::Own(limits) => Some(Self::from_config(limits)),
+            CheckLimits::Own(limits) | CheckLimits::OwnWithType(limits, _) => {
+                Some(Self::from_config(limits).with_block(tx, check, now_ms)?)
+            }
             CheckLimits::Policy(type_) => {
                 Rule::load_cached(tx, object.namespace, type_, identifier, now_ms)?
             }

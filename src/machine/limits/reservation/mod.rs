@@ -185,7 +185,7 @@ fn create(
     for (check, claims) in checks.iter().zip(claims) {
         let policy = match &check.limits {
             CheckLimits::Policy(type_) => Some(type_.clone()),
-            CheckLimits::Own(_) => None,
+            CheckLimits::Own(_) | CheckLimits::OwnWithType(..) => None,
         };
         parts.push(ReservedCounts {
             object: check.object.clone(),
@@ -312,7 +312,7 @@ impl ReservationRecord {
 impl ReservedCounts {
     /// Returns the type of the policy, or else the type in the limiter's name.
     pub fn find_type(&self) -> Option<String> {
-        self.policy.clone().or_else(|| self.object.policy_type(&self.identifier))
+        self.policy.clone().or_else(|| self.object.find_type(&self.identifier).map(Into::into))
     }
 
     /// Returns the reserved cost of each limit, by the limit's key.

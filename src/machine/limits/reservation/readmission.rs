@@ -71,26 +71,23 @@ impl ReservedCounts {
 
         let own_limits =
             Vec::from_iter(self.claims.unmetered.iter().map(|claim| claim.limit.clone()));
-        let (mut rule, limits) = match self.policy.clone() {
-            Some(type_) => {
-                (self.load_rule(tx)?.ok_or(Rejection::NoPolicy)?, CheckLimits::Policy(type_))
-            }
-            None => (Rule::from_config(&own_limits), CheckLimits::Own(Limits::NONE)),
+        let check = Check {
+            object: self.object.clone(),
+            identifier: self.identifier.clone(),
+            cost: self.claims.compute_held_cost(),
+            limits: self.policy.clone().map_or(CheckLimits::Own(Limits::NONE), CheckLimits::Policy),
+        };
+        let mut rule = match self.policy {
+            Some(_) => self.load_rule(tx)?.ok_or(Rejection::NoPolicy)?,
+            None => Rule::from_config(&own_limits).with_block(tx, &check, tx.now_ms())?,
         };
         // A metered limit that the policy has gained since is left out, because the commit cannot bill it.
         let was_metered =
             |limit: &Limit| self.claims.metered.iter().any(|claim| claim.limit.name == limit.name);
         rule.retain_limits(&|limit| is_concurrency(limit) || (limit.metered && was_metered(limit)));
         rule.skipped.clear();
-        let cost = self.claims.compute_held_cost();
-        rule.retain_consulted_limits(&cost);
+        rule.retain_consulted_limits(&check.cost);
 
-        let check = Check {
-            object: self.object.clone(),
-            identifier: self.identifier.clone(),
-            cost,
-            limits,
-        };
         let Checked { decision, claims } = limiter::reserve_with_rule(tx, &check, rule, mark)?;
         self.claims.replace(claims);
         self.created_ms = tx.now_ms();

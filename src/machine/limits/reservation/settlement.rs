@@ -132,12 +132,20 @@ impl Unsettled {
         self.offset_ms = clock.offset_ms;
     }
 
+    /// Returns the names of the reserved limits, which may repeat.
+    pub fn list_limit_names(&self) -> impl Iterator<Item = &String> {
+        self.parts.iter().flat_map(|part| part.claims.list_names())
+    }
+
+    /// Returns the names in `cost` of the limits that were not reserved.
+    pub fn list_unreserved_limits<'a>(&self, cost: &'a Cost) -> impl Iterator<Item = &'a String> {
+        cost.by_name.keys().filter(|name| self.list_limit_names().all(|known| known != *name))
+    }
+
     /// Rejects the cost of a commit if it does not correspond to the reserved limits.
     fn validate_cost(&self, cost: &Cost) -> Result<(), Rejection> {
-        for name in cost.by_name.keys() {
-            if !self.parts.iter().any(|part| part.claims.has_limit(name)) {
-                return Err(Rejection::UnknownLimit);
-            }
+        if self.list_unreserved_limits(cost).next().is_some() {
+            return Err(Rejection::UnknownLimit);
         }
 
         // Limits with different reserved costs have different units, such as tokens and images, so one number cannot

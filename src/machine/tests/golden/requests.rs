@@ -253,7 +253,8 @@ impl Runner {
 
 fn select_limits(limits: Vec<Limit>, policy: Option<String>) -> Result<CheckLimits> {
     match policy {
-        Some(type_) => Ok(CheckLimits::Policy(type_)),
+        Some(type_) if limits.is_empty() => Ok(CheckLimits::Policy(type_)),
+        Some(type_) => Ok(CheckLimits::OwnWithType(Limits::new(limits)?, type_)),
         None if limits.is_empty() => Err("expected a limit or `policy`".into()),
         None => Ok(CheckLimits::Own(Limits::new(limits)?)),
     }

@@ -118,10 +118,11 @@ impl Runner {
                 )
             }
             Table::Register if key.starts_with("policy ") => {
-                let PolicyRecord { limits, updated_ms, revision, identifiers, .. } =
+                let PolicyRecord { limits, updated_ms, revision, identifiers, blocks, .. } =
                     codec::decode(value)?;
                 let identifiers = format_count("identifiers", identifiers);
-                format!("{limits} updated={updated_ms} revision={revision}{identifiers}")
+                let blocks = format_count("blocks", blocks.unwrap_or_default());
+                format!("{limits} updated={updated_ms} revision={revision}{identifiers}{blocks}")
             }
             Table::Register if key.starts_with("plan ") => {
                 let PlanRecord { limits, updated_ms, identifiers } = codec::decode(value)?;

@@ -443,9 +443,7 @@ impl Oracle {
 
     fn terms(&self, request: &Request) -> Option<Terms> {
         match &request.config {
-            Some(limits) => {
-                Some(Terms { limits: limits.to_vec(), plan: None, blocked_until_ms: None })
-            }
+            Some(limits) => Some(self.catalog.terms_with_own_limits(request.identifier, limits)),
             None => self.catalog.terms(request.identifier),
         }
     }

@@ -112,7 +112,7 @@ pub(super) fn find_rejection(outcome: &Outcome) -> Option<Rejection> {
 impl Catalog {
     pub(super) fn set_policy(&mut self, server: &mut Server, limits: Option<Limits>) {
         server.set_policy(limits.clone());
-        if limits.is_none() {
+        if limits.is_none() && self.policy.is_some() {
             *self = Self::default();
         } else if self.policy != limits {
             (self.policy, self.changed_ms) = (limits, [server.now_ms; 2]);
@@ -168,6 +168,7 @@ impl Catalog {
         let end_ms = terms.as_ref().and_then(|terms| terms.find_period_end_ms(now_ms));
         let is_waiting = matches!(change, Change::SchedulePlan { after_ms: None, .. });
         let rejection = match (terms, change) {
+            (None, Change::Block { .. } | Change::Unblock) => None,
             (None, _) => Some(Rejection::NoPolicy),
             (_, Change::Plan(Some(plan)) | Change::SchedulePlan { plan: Some(plan), .. })
                 if !self.plans.contains_key(plan) =>
@@ -214,6 +215,12 @@ impl Catalog {
                 self.changed_ms[usize::from(identifier)] = due_ms;
             }
         }
+    }
+
+    /// Returns the terms of a request that brings its own `limits`, to which only a block applies.
+    pub(super) fn terms_with_own_limits(&self, identifier: u8, limits: &Limits) -> Terms {
+        let blocked_until_ms = self.customers[usize::from(identifier)].blocked_until_ms;
+        Terms { limits: limits.to_vec(), plan: None, blocked_until_ms }
     }
 
     /// Returns the policy's limits with the customer's plan and overrides applied (rules 1 and 3 of `counting.md`), or

@@ -1,0 +1,147 @@
+//! Explains rejections that concern a policy or its limits. A [`Rejection`] contains no names, so these functions compare the
+//! request with the policy, in order to name the mistake and the next step.
+
+use tallykeep_machine::limits::limiter::Rule;
+use tallykeep_machine::{Check, CheckLimits, NamespaceId, Rejection};
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::error::{Code, Error};
+use tallykeep_primitives::limit::Limit;
+
+use crate::base::error::from_rejection;
+use crate::context::api::Api;
+
+/// Returns the error for a rejected check, charge or reservation.
+pub(crate) fn explain_check(api: &Api, check: &Check, rejection: Rejection) -> Error {
+    let Check { object, identifier, cost, limits } = check;
+    let limits = match limits {
+        CheckLimits::Policy(type_) if rejection == Rejection::NoPolicy => {
+            let advice =
+                ", or pass limits with the request (\"config\" in HTTP, --limit in the command)";
+            return Error::new(Code::NoPolicy, describe_missing_policy(type_, "100/1m") + advice);
+        }
+        CheckLimits::Policy(type_) => read_limits(api, object.namespace, type_, identifier),
+        CheckLimits::Own(limits) | CheckLimits::OwnWithType(limits, _) => limits.to_vec(),
+    };
+    let message = match rejection {
+        Rejection::UnknownLimit => describe_unknown_limit(cost.by_name.keys(), &limits),
+        Rejection::CostExceedsLimit => describe_excess(cost, &limits),
+        _ => None,
+    };
+    replace_message(rejection, message)
+}
+
+/// Returns the error for a rejected refund or reset, which has named the limits `names`.
+pub(super) fn explain_names(
+    api: &Api,
+    namespace: NamespaceId,
+    type_: Option<&str>,
+    identifier: &str,
+    names: &[String],
+    rejection: Rejection,
+) -> Error {
+    let limits = type_
+        .filter(|_| rejection == Rejection::UnknownLimit)
+        .map(|type_| read_limits(api, namespace, type_, identifier));
+    let message = describe_unknown_limit(names, &limits.unwrap_or_default());
+    replace_message(rejection, message)
+}
+
+/// Returns the error for a rejected grant of credits for the limit `name`. `limits` are those of the type's policy.
+pub(super) fn explain_grant(
+    type_: &str,
+    name: &str,
+    limits: &[Limit],
+    rejection: Rejection,
+) -> Error {
+    let message = match rejection {
+        Rejection::NoPolicy => Some(describe_missing_policy(type_, &format_prepaid_limit(name))),
+        Rejection::NotGrantable => Some(describe_ungrantable_limit(type_, name, limits)),
+        _ => None,
+    };
+    replace_message(rejection, message)
+}
+
+fn describe_ungrantable_limit(type_: &str, name: &str, limits: &[Limit]) -> String {
+    let (named, others): (Vec<_>, Vec<_>) =
+        limits.iter().partition(|limit| limit.name.as_deref() == Some(name));
+    let grantable =
+        Vec::from_iter(others.iter().filter(|limit| limit.metered && limit.period.is_some()));
+    let corrected = match named.first() {
+        None if !grantable.is_empty() => {
+            let known = format_names(grantable.iter().flat_map(|limit| &limit.name));
+            return format!(
+                "limit: the policy {type_:?} has no limit {name:?}. Credits can be granted for {known}"
+            );
+        }
+        // Replacing an unmetered limit always needs a confirmation, because its count may be in use.
+        Some(limit) if limit.period.is_some() => format!("{limit},metered --yes"),
+        Some(limit) if !limit.metered => format_prepaid_limit(name) + " --yes",
+        _ => format_prepaid_limit(name),
+    };
+    // `policy put` replaces all limits, so the advice repeats the others.
+    let kept: String = others.iter().map(|limit| format!("{limit} ")).collect();
+    format!(
+        "limit: credits require a metered limit with a calendar period, and the policy {type_:?} has none named {name:?}. \
+         Define it, as in `tallykeep policy put {type_} {kept}{corrected}`"
+    )
+}
+
+fn format_prepaid_limit(name: &str) -> String {
+    format!("{name}=0/month,metered")
+}
+
+/// Says that a type has no policy, and how to store one with the limit `example`.
+pub(super) fn describe_missing_policy(type_: &str, example: &str) -> String {
+    format!(
+        "no policy is stored for the type {type_:?}. Store one, as in `tallykeep policy put {type_} {example}`"
+    )
+}
+
+/// Formats names as a list for a message, or as "none".
+pub(super) fn format_names<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    let names = Vec::from_iter(names.into_iter().map(|name| format!("{name:?}")));
+    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+}
+
+fn describe_unknown_limit<'a>(
+    names: impl IntoIterator<Item = &'a String>,
+    limits: &[Limit],
+) -> Option<String> {
+    let known = Vec::from_iter(limits.iter().flat_map(|limit| &limit.name));
+    let unknown = names.into_iter().find(|name| !known.contains(name))?;
+    let known = format_names(known);
+    (!limits.is_empty()).then(|| {
+        format!("no limit is named {unknown:?}. The named limits of this request are: {known}")
+    })
+}
+
+fn describe_excess(cost: &Cost, limits: &[Limit]) -> Option<String> {
+    let exceeded = limits.iter().find(|limit| !limit.can_admit(cost.for_limit(limit)))?;
+    let amount = cost.for_limit(exceeded);
+    let mut message = format!(
+        "the cost {amount} exceeds the limit {:?}, which allows {} at once. ",
+        exceeded.key(),
+        exceeded.capacity()
+    );
+    let fitting = limits.iter().filter(|limit| limit.can_admit(amount));
+    let intended = fitting.filter(|limit| limit.name.is_some()).max_by_key(|limit| limit.metered);
+    message += &match intended.filter(|_| cost.by_name.is_empty()) {
+        Some(limit) => format!(
+            "A number applies to every limit: to apply it to one, name that limit, as in {{{:?}:{amount}}}",
+            limit.key()
+        ),
+        None => "Lower the cost, or raise the limit".to_owned(),
+    };
+    Some(message)
+}
+
+/// Reads an identifier's limits from this node's state. That may be slightly stale, which at worst leaves the message general.
+fn read_limits(api: &Api, namespace: NamespaceId, type_: &str, identifier: &str) -> Vec<Limit> {
+    let rule = Rule::load(api.cluster.state(), namespace, type_, identifier, api.cluster.now_ms());
+    rule.ok().flatten().map(|rule| rule.limits.into_owned()).unwrap_or_default()
+}
+
+fn replace_message(rejection: Rejection, message: Option<String>) -> Error {
+    let error = from_rejection(rejection);
+    Error { message: message.unwrap_or(error.message), ..error }
+}

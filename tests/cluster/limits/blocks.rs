@@ -1,0 +1,83 @@
+//! Tests that a block stops an identifier's checks and reservations, even if they bring their own limits.
+
+use serde_json::{Value, json};
+
+use super::billing::post;
+use crate::support::{Api, Setup, TestCluster, wait_until};
+
+/// Returns the denial's reason, if any, for each way to send a check with its own limit.
+async fn collect_reasons(api: &Api, identifier: &str) -> Vec<Value> {
+    let config = json!({"requests": 100, "windowMs": 600_000});
+    let typed = json!({"type": "api", "identifier": identifier, "config": config});
+    let untyped = json!({"identifier": identifier, "config": config});
+    let mut reasons = Vec::new();
+    for (path, body, pointer) in [
+        ("/check", typed.clone(), "/reason"),
+        ("/reserve", typed.clone(), "/reason"),
+        ("/check/batch", json!({"checks": [typed]}), "/results/0/reason"),
+        ("/check/batch", json!({"checks": [typed], "atomic": true}), "/reason"),
+        ("/reserve/batch", json!({"reservations": [typed]}), "/results/0/reason"),
+        (&format!("/do/RATE_LIMITER/name/api%3A{identifier}/check"), untyped, "/reason"),
+        ("/do/RATE_LIMITER/name/shared/check", typed.clone(), "/reason"),
+    ] {
+        let response = api.post(1, path, body.to_string()).await;
+        assert!(matches!(response.status, 200 | 429), "{path}: {}", response.text());
+        reasons.push(response.json().pointer(pointer).cloned().unwrap_or_default());
+    }
+    reasons
+}
+
+async fn assert_only_acme_is_blocked(api: &Api) {
+    assert_eq!(collect_reasons(api, "acme").await, ["blocked"; 7]);
+    assert_eq!(collect_reasons(api, "globex").await, [const { Value::Null }; 7]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn block_stops_checks_with_their_own_limits_with_and_without_a_policy() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    let (code, stdout, stderr) = cluster.command("terms block api acme").await;
+    assert!(code == Some(0) && stdout.contains("blocked"), "{stdout}{stderr}");
+    assert!(stderr.contains("has no policy"), "a misspelt type must be noticeable: {stderr}");
+    assert_only_acme_is_blocked(api).await;
+
+    post(api, "/check", json!({})).await.problem(400, "no_policy");
+    post(api, "/terms", json!({"plan": "pro"})).await.problem(404, "not_found");
+    api.get(1, "/admin/policies/api").await.problem(404, "not_found");
+    let types = json!([{"binding": "RATE_LIMITER", "type": "api", "blocks": 1}]);
+    assert_eq!(api.get_json(1, "/admin/policies").await["typesWithoutPolicy"], types);
+    assert!(cluster.command_ok("terms list api").await.contains("acme"));
+    assert!(cluster.command_ok("terms show api acme").await.contains("blocked"));
+
+    cluster.command_ok("policy put api 5/1h --revision 0").await;
+    assert_only_acme_is_blocked(api).await;
+    post(api, "/check", json!({})).await.assert_denied_permanently();
+    cluster.command_ok("terms remove api acme --block").await;
+    assert_eq!(collect_reasons(api, "acme").await, [const { Value::Null }; 7]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn block_stops_a_queued_job_whose_reservation_has_its_own_limits() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    let body = json!({"config": {"requests": 2, "algorithm": "concurrency"}, "ttlMs": 1000});
+    let id = post(api, "/reserve", body).await.json()["reservation"].clone();
+    let path = format!("/reservations/{}", id.as_str().unwrap());
+    wait_until("the reservation has expired", async || {
+        let shown = api.get_json(1, &path).await;
+        if shown["state"] == "expired" { Ok(()) } else { Err(shown.to_string()) }
+    })
+    .await;
+    cluster.command_ok("terms block api acme").await;
+    api.post(1, &format!("{path}/confirm"), "{}").await.assert_denied_permanently();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn block_without_a_policy_is_rejected_until_the_cluster_has_switched() {
+    let cluster = TestCluster::start_as(Setup::single("version_max = 3")).await;
+    let api = cluster.api();
+    post(api, "/terms", json!({"block": {}})).await.problem(503, "not_yet_supported");
+    cluster.command_ok("policy put api 5/1h").await;
+    cluster.command_ok("terms block api acme").await;
+    assert_eq!(collect_reasons(api, "acme").await, [const { Value::Null }; 7]);
+}
