@@ -143,9 +143,9 @@ def test_refund_request_contains_identifier_type_amount_and_time() -> None:
 
 
 def test_valid_idempotency_key_is_sent_in_quotes_and_an_invalid_one_raises_value_error() -> None:
-    request = _api.reset("i", None, _api.OMITTED, "order-17,a;b")
-    assert request.key == '"order-17,a;b"'
-    for key in ("", " ", 'a"', "a\\", "é", "a\n"):
+    request = _api.reset("i", None, _api.OMITTED, 'order 17,a;"b\\')
+    assert request.key == r'"order 17,a;\"b\\"'
+    for key in ("", "k" * 256, "é", "a\n"):
         with pytest.raises(ValueError, match="idempotency_key must be"):
             _api.reset("i", None, _api.OMITTED, key)
 
@@ -332,8 +332,8 @@ def test_reserve_request_has_a_checks_list_only_for_a_reservation_with_several_c
 
 
 def test_commit_and_release_requests_identify_the_reservation_by_id() -> None:
-    commits = [_api.settle('r"1', "commit", cost) for cost in (None, 1800, {"tokens": 0})]
-    batch = _api.settle_batch([*commits, _api.settle("r", "release")], None)
+    commits = [_api.Settlement('r"1', "commit", cost) for cost in (None, 1800, {"tokens": 0})]
+    batch = _api.settle_batch([*commits, _api.Settlement("r", "release")], None)
     commit = {"reservation": 'r"1', "action": "commit"}
     assert (batch.path, batch.settles) == ("/settle/batch", True)
     assert json.loads(batch.body)["settlements"] == [

@@ -28,10 +28,12 @@ def test_entry_fields_are_serialized_unchanged() -> None:
         '"details":{"é":[1180591620717411303424,null]},"requestId":"r","timestamp":1}'
     )
     assert serialize_entry("t", "a", None, None, None, None) == b'{"type":"t","action":"a"}'
-    # The client sends an oversized or non-string user id unchanged, because the server shortens it
-    # or converts it to a string.
+    # The client sends an oversized user id unchanged, because the server shortens it.
     assert round_trip(None, user_id="m" * 600)["userId"] == "m" * 600
-    assert round_trip(None, user_id=7)["userId"] == 7
+    assert round_trip(None, user_id=7)["userId"] == "7"
+    # The spelling of an identifier would lose the content of a container.
+    assert round_trip(None, user_id={"a": [1]})["userId"] == {"a": [1]}
+    assert round_trip(None, user_id=len)["userId"] == "<built-in function len>"
 
 
 @pytest.mark.parametrize(
@@ -43,6 +45,8 @@ def test_entry_fields_are_serialized_unchanged() -> None:
         ([math.nan, math.inf, -math.inf, 0.5], ["NaN", "Infinity", "-Infinity", 0.5]),
         ([10**5_000], [hex(10**5_000)]),
         ([b"\xff", 1j, {1: 2}], ["b'\\xff'", "1j", {"1": 2}]),
+        (KeyError("a"), "KeyError('a')"),
+        ({None: {1}, True: 2}, {"null": [1], "true": 2}),
         ({(1, 2): {3}}, {"(1, 2)": [3]}),
     ],
 )

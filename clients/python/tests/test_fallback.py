@@ -567,15 +567,23 @@ def test_denial_for_an_unknown_limit_logs_a_throttled_warning(
     limit: dict[str, int],
     cause: str,
 ) -> None:
-    monkeypatch.setattr("tallykeep._checks.unknown_limits._next_s", 0)
+    monkeypatch.setattr("tallykeep._checks._invalid_costs._next_s", 0)
     monkeypatch.setattr("tallykeep._throttled_log.QUIET_S", 3_600)
     unknown = {"status": 400, "code": "unknown_limit", "detail": "no such name"}
     (node,) = nodes(lambda reply, _: reply.json(200, {"results": [unknown]}))
     client = connect([node.endpoint], timeout_s=60)
     for _ in range(2):
         assert client.check("a", "llm", **limit, cost={"old": 1}).reason == "rate_limited"
-    (line,) = [line for line in caplog.messages if "an unknown limit" in line]
+    (line,) = [line for line in caplog.messages if "can never be allowed" in line]
     assert cause in line
+
+
+def test_outage_warning_names_fallback_limit_if_an_uncached_policy_is_denied(
+    connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert not connect([dead_endpoint()]).check("a", "api")
+    assert connect([dead_endpoint()], fallback_limit=Limit(1, HOUR_MS)).check("a", "api")
+    assert ["fallback_limit" in line for line in caplog.messages] == [True, False]
 
 
 def test_feature_that_awaits_an_upgrade_fails_without_a_retry_or_an_outage(

@@ -42,7 +42,7 @@ def url(cluster: InstalledCluster) -> str:
 
 def test_every_python_block_in_the_readme_is_tested() -> None:
     # One Python block is not run here: the module for the LiteLLM proxy. tests/e2e/litellm runs it.
-    assert len(SAMPLES) == len(code_blocks(README, "python")) - 1 == 11
+    assert len(SAMPLES) == len(code_blocks(README, "python")) - 1 == 12
     assert all(any(text in code for code, _ in SAMPLES) for text in FOLLOW_UP_COMMANDS)
 
 

@@ -176,15 +176,6 @@ def test_leaving_the_with_block_commits_as_failed_after_the_server_rejects_an_ex
     assert list_settled(node) == [("a", "commit", {"typo": 1}), ("a", "commit", None)]
     assert list_failed(node) == ["a"]
 
-    # The `with` block raises, and the server then rejects the automatic commit. The client must log
-    # the failed commit, because raising a second error would hide the ZeroDivisionError.
-    _, reservation = client.reserve("b", "llm")
-    reservation.record({"typo": 1})
-    with pytest.raises(ZeroDivisionError), reservation:
-        _ = 1 / 0
-    line = '{"reservation":"b","action":"commit","cost":{"typo":1},"failed":true}'
-    assert line in caplog.messages
-
 
 @pytest.mark.parametrize("is_explicit", [True, False])
 def test_reservation_is_committed_even_inside_a_cancelled_anyio_scope(

@@ -34,6 +34,7 @@ from .results import (
     LimitDecision,
     Page,
     Reason,
+    ReserveResult,
 )
 
 __all__ = [
@@ -60,6 +61,7 @@ __all__ = [
     "RequestError",
     "Reservation",
     "ReservationError",
+    "ReserveResult",
     "ServerError",
     "TallykeepError",
     "network_of",

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
 from functools import partial
 from http.client import responses
@@ -16,19 +17,24 @@ from ._checks import (
     REQUESTS_MAX,
     Cost,
     ValidCheck,
-    round_cost,
+    convert_whole_decimal,
     type_error,
     validate_check,
     validate_choice,
+    validate_duration,
     validate_int,
     validate_name,
+    validate_time,
 )
 from ._entry import lossy_json, to_json
 from ._http import Connection, Response
-from ._names import normalize_identifier, normalize_name, require_identifier
+from ._names import is_container, normalize_identifier, normalize_name, require_identifier, spell_id
+from ._options import reject_unknown
 from .errors import ProtocolError, RequestError, ServerError, TallykeepError
 from .results import (
+    Amount,
     Decision,
+    Duration,
     Entry,
     Exclusions,
     FeedItem,
@@ -38,9 +44,11 @@ from .results import (
     OnExpiry,
     Page,
     Reason,
+    Time,
 )
 
 TTL_MS_MAX = 24 * 60 * 60 * 1000
+FEED_WAIT_MS_MAX = 30_000
 # Python's limit on the number of digits when it parses an int.
 _INT_DIGITS_MAX = 4300
 # Statuses after which a retry may succeed. A 507 applies to the whole cluster.
@@ -58,7 +66,8 @@ _UNAPPLIED_CODES = {
     "objects_full",
     "reservations_full",
 }
-_FILTERS = {
+# The names that the API has for arguments, where they differ.
+_FIELDS = {
     "start_time_ms": "startTime",
     "end_time_ms": "endTime",
     "user_id": "userId",
@@ -67,9 +76,17 @@ _FILTERS = {
     "action_prefix": "actionPrefix",
     "ignore_case": "ignoreCase",
     "identifier_prefix": "identifierPrefix",
+    "start_date": "startDate",
+    "end_date": "endDate",
+    "min_percent": "minPercent",
+    "pending_plan": "pendingPlan",
+    "billing_period": "billingPeriod",
+    "remove_overrides": "removeOverrides",
 }
-_FILTERS |= {"start_date": "startDate", "end_date": "endDate", "min_percent": "minPercent"}
-_INVALID_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of them by limit name"
+_USAGE_FILTERS = ["identifier_prefix", "status", "min_percent", "start_date", "end_date"]
+_USAGE_FILTERS += ["start_time_ms", "end_time_ms", "limit", "cursor"]
+# The fields of terms that are times.
+_TIME_FIELDS = ("time", "anchorTime", "expiresTime")
 
 Format = Literal["json", "csv", "ndjson"]
 Json = dict[str, Any]
@@ -128,16 +145,43 @@ class Atomic(NamedTuple):
 
 @dataclass(slots=True)
 class Settlement:
-    """A commit or a release: the reservation's id, and the item of ``POST /settle/batch``."""
+    """A commit or a release. Without a cost, a commit keeps the reserved one."""
 
     id: str
-    json: bytes
-    checks: Sequence[ValidCheck]
+    action: Literal["commit", "release"]
+    cost: Cost | None = None
+    failed: bool = False
+    checks: Sequence[ValidCheck] = ()
     """What was reserved. It is empty if only the id is known."""
     in_doubt: bool = False
     """Whether an earlier call may have applied the settlement."""
     ends_attempt: bool = False
     """Whether this is the commit of one attempt of a job, which another attempt may precede."""
+    ends_block: bool = False
+    """Whether this is the commit at the end of a block, whose errors no caller sees."""
+    rejected: tuple[Cost, str] | None = None
+    """The part of the cost that :meth:`drop_rejected_cost` has removed, and the reason."""
+
+    @property
+    def json(self) -> bytes:
+        """The item of ``POST /settle/batch``."""
+        item = {"reservation": self.id, "action": self.action, "cost": self.cost}
+        return to_json(_drop_none(item | {"failed": self.failed or None}))
+
+    def drop_rejected_cost(self, outcome: object) -> bool:
+        """Removes what ``outcome`` rejects from the cost of a block's commit, so that a mistake
+        does not make the work free. Returns true if the commit must be sent once more.
+        """
+        if not isinstance(outcome, RequestError) or outcome.status != 400:
+            return False
+        if not self.ends_block or self.cost is None or self.rejected is not None:
+            return False
+        dropped, self.cost, self.in_doubt = self.cost, None, False
+        if isinstance(dropped, dict) and (names := outcome._unknown_limits):
+            self.cost = {name: dropped[name] for name in dropped if name not in names} or None
+            dropped = {name: dropped[name] for name in dropped if name in names}
+        self.rejected = dropped, str(outcome)
+        return True
 
 
 Reserved = tuple[Decision, str | None]
@@ -179,11 +223,12 @@ def _read_decision(response: Response, fields: Json) -> Decision:
     return decision
 
 
-def reserve(checks: ValidCheck | list[ValidCheck], ttl_ms: int, on_expiry: OnExpiry) -> Atomic:
+def reserve(checks: ValidCheck | list[ValidCheck], ttl: Duration, on_expiry: OnExpiry) -> Atomic:
     """Builds an item of ``POST /reserve/batch``, for one or more checks."""
+    ttl_ms = validate_duration("ttl_ms", ttl, 1, TTL_MS_MAX)
     body = b'{%s,"ttlMs":%d,"onExpiry":"%s"}' % (
         _encode_checks(checks) if isinstance(checks, list) else checks.json[1:-1],
-        validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX),
+        ttl_ms,
         validate_choice("on_expiry", on_expiry, OnExpiry).encode(),
     )
     return Atomic(checks if isinstance(checks, list) else [checks], body, ttl_ms, on_expiry)
@@ -203,42 +248,20 @@ def probe(identifier: str, type: str | None) -> Request[object]:
     return Request("/check/batch", _parse_success, b"{%s}" % _encode_checks([check]))
 
 
-def charge(check: ValidCheck, time_ms: int | None) -> bytes:
+def charge(check: ValidCheck, time_ms: Time | None) -> bytes:
     """Builds an item of ``POST /charge/batch``."""
     if check.cost is None:
-        raise ValueError(_INVALID_COST)
+        raise ValueError(check.problem)
     if time_ms is None:
         return check.json
     if check.config is not None:
-        raise ValueError("time_ms requires a policy")
-    return b'%s,"time":%d}' % (check.json[:-1], validate_int("time_ms", time_ms, 0, REQUESTS_MAX))
+        raise ValueError("time_ms requires a policy: omit limits, requests and window_ms")
+    return b'%s,"time":%d}' % (check.json[:-1], validate_time("time_ms", time_ms))
 
 
 def charge_batch(charges: list[bytes], key: str | None) -> BatchRequest[Decision]:
     body = b'{"charges":[%s]}' % b",".join(charges)
     return Request("/charge/batch", _read_batch(charges, _parse_decision), body, _encode_key(key))
-
-
-def validate_cost(cost: object) -> Cost:
-    """Rounds up the real cost of a reservation."""
-    if (rounded := round_cost(cost)) is None:
-        raise ValueError(_INVALID_COST)
-    return rounded
-
-
-def settle(
-    id: str,
-    action: Literal["commit", "release"],
-    cost: Cost | None = None,
-    *,
-    failed: bool = False,
-    checks: Sequence[ValidCheck] = (),
-) -> Settlement:
-    """Builds an item of ``POST /settle/batch``. Without a cost, a commit keeps the reserved one."""
-    item = b'{"reservation":%s,"action":"%s"' % (to_json(id), action.encode())
-    if cost is not None:
-        item += b',"cost":%s' % to_json(cost)
-    return Settlement(id, item + (b',"failed":true}' if failed else b"}"), checks)
 
 
 def settle_batch(items: list[Settlement], key: str | None) -> BatchRequest[str]:
@@ -248,9 +271,9 @@ def settle_batch(items: list[Settlement], key: str | None) -> BatchRequest[str]:
     return Request("/settle/batch", read, body, _encode_key(key), settles=True)
 
 
-def extend(id: str, ttl_ms: int) -> Request[int]:
+def extend(id: str, ttl: Duration) -> Request[int]:
     """Builds a request that sets a reservation's ttl, and returns the milliseconds left."""
-    return _build_extension(id, b'{"ttlMs":%d}' % validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX))
+    return _build_extension(id, b'{"ttlMs":%d}' % validate_duration("ttl_ms", ttl, 1, TTL_MS_MAX))
 
 
 def renew(id: str) -> Request[int]:
@@ -293,8 +316,8 @@ def _read_time_left(response: Response) -> int:
 def refund(
     identifier: object,
     type: str | None,
-    amount: int | Mapping[str, int],
-    time_ms: int | None,
+    amount: Amount | Mapping[str, Amount],
+    time_ms: Time | None,
     key: str | None,
 ) -> Request[Json]:
     body = _limiter_fields(require_identifier(identifier), type)
@@ -305,7 +328,7 @@ def refund(
     else:
         body["amount"] = validate_int("amount", amount, 0, REQUESTS_MAX)
     if time_ms is not None:
-        body["time"] = validate_int("time_ms", time_ms, 0, REQUESTS_MAX)
+        body["time"] = validate_time("time_ms", time_ms)
     return Request("/refund", _read_object("refunded", int), to_json(body), _encode_key(key))
 
 
@@ -316,8 +339,27 @@ def reset(identifier: object, type: str | None, limit: str, key: str | None) -> 
 
 def change_account(path: str, identifier: object, type: str, **fields: object) -> Request[Json]:
     """Builds a ``POST`` to ``/grants``, ``/grants/revoke`` or ``/terms``."""
-    body = to_json(_limiter_fields(require_identifier(identifier), type, **fields))
-    return Request(path, _parse_success, body)
+    body = _limiter_fields(require_identifier(identifier), type)
+    for name, value in _drop_omitted(fields).items():
+        if name == "id":
+            value = validate_name(name, spell_id(name, value))
+        elif name == "amount":
+            value = validate_int(name, value, 0, REQUESTS_MAX)
+        elif name in ("remove", "remove_overrides") and is_container(value):
+            value = [validate_name(f"each item of {name}", one) for one in value]
+        body[_FIELDS.get(name, name)] = _convert_term(name, value)
+    return Request(path, _parse_success, lossy_json(body))
+
+
+def _convert_term(path: str, value: object, key: object = None) -> object:
+    """Converts the times and amounts in a term. Keeps all fields, which the cluster validates."""
+    if isinstance(value, Mapping):
+        return {name: _convert_term(f"{path}[{name!r}]", value[name], name) for name in value}
+    if key in _TIME_FIELDS and value is not None:
+        return validate_time(path, value)
+    if isinstance(value, list | tuple):
+        return [convert_whole_decimal(one) for one in value]
+    return convert_whole_decimal(value)
 
 
 def get_terms(identifier: object, type: str) -> Request[Json]:
@@ -330,10 +372,12 @@ def list_accounts(
     path: str, list_field: str, identifier: object, type: str, filters: Mapping[str, object]
 ) -> Request[Json]:
     """Builds a ``GET`` of ``/usage`` or ``/grants``, whose response must have ``list_field``."""
-    fields = {_FILTERS.get(name, name): value for name, value in filters.items()} | {"type": type}
-    fields["identifier"] = OMITTED if identifier is OMITTED else require_identifier(identifier)
-    paging = _drop_none({name: fields.pop(name, None) for name in ("limit", "cursor")})
-    path = f"{path}?{urlencode(_drop_omitted(fields) | paging, quote_via=quote)}"
+    # The API's own names have always worked here, too.
+    reject_unknown("filter", filters.keys() - map(_FIELDS.get, _USAGE_FILTERS), _USAGE_FILTERS)
+    given = {**filters, "type": type}
+    given["identifier"] = OMITTED if identifier is OMITTED else require_identifier(identifier)
+    paging = _drop_none({name: given.pop(name, None) for name in ("limit", "cursor")})
+    path = f"{path}?{urlencode(_convert_filters(given) | paging, quote_via=quote)}"
     return Request(path, _read_object(list_field, list), method="GET", is_read=True)
 
 
@@ -349,7 +393,8 @@ def query(filters: Filter, limit: int | None, cursor: str | None) -> Request[Pag
     return Request("/query", _parse_page, lossy_json(body), is_audit=True, is_read=True)
 
 
-def read_feed(filters: Filter, cursor: str | None, wait_ms: int) -> Request[FeedPage]:
+def read_feed(filters: Filter, cursor: str | None, wait: Duration) -> Request[FeedPage]:
+    wait_ms = validate_duration("wait_ms", wait, 0, FEED_WAIT_MS_MAX)
     body = lossy_json(_filter_fields(filters) | _drop_none({"cursor": cursor, "waitMs": wait_ms}))
     wait_s = wait_ms / 1000
     return Request("/feed", _parse_feed_page, body, is_audit=True, is_read=True, wait_s=wait_s)
@@ -382,10 +427,7 @@ def export(
         if key in ("details", "exclude.details", "ignoreCase", "contains"):
             pairs.append((key, value if key == "contains" else lossy_json(value)))
             continue
-        values = value if isinstance(value, (list, tuple)) else [value]
-        if not values or None in values:
-            # A URL cannot express these values, and omitting the filter would export every entry.
-            raise ValueError(f"{key} must be a value, or a non-empty list of values")
+        values = value if isinstance(value, list) else [value]
         # A URL cannot contain an unpaired surrogate. The cluster normalizes names in the same way.
         pairs += [(key, normalize_name(one) if isinstance(one, str) else one) for one in values]
     path = f"/export?{urlencode(pairs)}"
@@ -416,13 +458,11 @@ def _encode_key(key: str | None) -> str | None:
         return None
     if not isinstance(key, str):
         raise type_error("idempotency_key", "a string", key)
-    if not re.fullmatch(r"[\x21-\x7e]+", key) or '"' in key or "\\" in key:
-        raise ValueError(
-            "idempotency_key must be a string of visible ASCII characters without quotes and "
-            "backslashes"
-        )
-    # An RFC 9651 string, as draft-ietf-httpapi-idempotency-key-header requires.
-    return f'"{key}"'
+    if not re.fullmatch("[ -~]{1,255}", key):
+        raise ValueError("idempotency_key must be a string of 1 to 255 printable ASCII characters")
+    # An RFC 9651 string, as draft-ietf-httpapi-idempotency-key-header requires. For these
+    # characters, it has the same escapes as JSON.
+    return json.dumps(key)
 
 
 def _limiter_fields(identifier: object, type: str | None, **more: object) -> Json:
@@ -432,12 +472,34 @@ def _limiter_fields(identifier: object, type: str | None, **more: object) -> Jso
 
 
 def _filter_fields(filters: Mapping[str, object], shape: type = Filter) -> Json:
-    if unknown := filters.keys() - shape.__annotations__:
-        raise TypeError(f"unknown filter {unknown.pop()}")
-    fields = {_FILTERS.get(name, name): value for name, value in _drop_omitted(filters).items()}
-    if "exclude" in fields:
-        fields["exclude"] = _filter_fields({**fields["exclude"]}, Exclusions)
-    return fields
+    reject_unknown("filter", filters, shape.__annotations__)
+    return _convert_filters(filters)
+
+
+def _convert_filters(filters: Mapping[str, object]) -> Json:
+    given = _drop_omitted(filters)
+    return {_FIELDS.get(name, name): _convert_filter(name, given[name]) for name in given}
+
+
+def _convert_filter(name: str, value: Any) -> object:
+    """Converts the value of a filter in the way in which ``log`` converts that of an entry."""
+    match name:
+        case "start_time_ms" | "end_time_ms":
+            # A URL has always been able to carry the digits as a string.
+            is_digits = isinstance(value, str) and value.isdecimal()
+            return validate_time(name, int(value) if is_digits else value)
+        case "exclude":
+            return _filter_fields({**value}, Exclusions)
+        case "details" | "ignore_case":
+            return value
+        case "contains" if isinstance(value, date):
+            return value.isoformat()
+    is_list = is_container(value) and not isinstance(value, Mapping)
+    values = [spell_id(name, one) for one in (value if is_list else [value])]
+    if not values or not all(isinstance(one, str) for one in values):
+        # A URL cannot express these values, and omitting the filter would select every entry.
+        raise ValueError(f"{name} must be a value, or a non-empty list of values other than None")
+    return values if is_list else values[0]
 
 
 def _drop_omitted(fields: Mapping[str, Any]) -> Json:
@@ -480,7 +542,10 @@ def _read_batch(
         if not isinstance(listed, list) or len(listed) != len(items):
             raise _protocol_error(response, "does not have one result per item")
         objects = [one if isinstance(one, dict) else {} for one in listed]
-        results = [parse(one) or _item_error(response, one) for one in objects]
+        results = [
+            _item_error(response, one) if (result := parse(one)) is None else result
+            for one in objects
+        ]
         if cache is not None and (policies := fields.get("policies")) is not None:
             cache(_list_decided(items, results), policies)
         return results
@@ -525,7 +590,10 @@ def _problem_error(response: Response, status: int, problem: Mapping[str, Any]) 
         return error
     if status < 400 or code is None:
         return _protocol_error(response, f"is {status} {detail}")
-    return RequestError(f"tallykeep returned {status}: {detail}", status=status, code=code)
+    rejection = RequestError(f"tallykeep returned {status}: {detail}", status=status, code=code)
+    if isinstance(names := problem.get("unknownLimits"), list):
+        rejection._unknown_limits = names
+    return rejection
 
 
 def _parse_object(response: Response, parse_int: Callable[[str], Any] | None = None) -> Json:
@@ -590,7 +658,9 @@ def _parse_reason(fields: Mapping[str, Any]) -> Reason | None:
 def _parse_reserved(fields: Json) -> Reserved | None:
     """Parses the result of a reservation. Returns None if the fields are not a valid result."""
     decision, id = _parse_decision(fields), fields.get("reservation")
-    return (decision, id) if decision and isinstance(id, str) == decision.allowed else None
+    return (
+        (decision, id) if decision is not None and isinstance(id, str) == decision.allowed else None
+    )
 
 
 def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:

@@ -6,6 +6,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from typing import Any, Unpack
 
 from . import _api, _settings
@@ -16,29 +17,41 @@ from ._checks import (
     validate_choice,
     validate_limits,
     validate_name,
+    validate_time,
 )
 from ._entry import serialize_entry
 from ._names import normalize_identifier
+from ._options import check_all_options
 from ._reservation import AsyncReservation
 from ._session import Session, wait_for_turn
 from .results import (
+    Amount,
     AsyncExport,
     Check,
     Decision,
+    Duration,
     Fallback,
     FeedPage,
     Filter,
     Limit,
     OnExpiry,
     Page,
+    RawCost,
+    ReserveResult,
     Term,
+    Time,
 )
 
 
+@check_all_options
 class AsyncClient:
     """An asyncio client for a tallykeep cluster. Create it once and reuse it: it stores the
     connections, the state of the nodes, and the fallback's counters. A cancelled call ends at once,
     and may or may not be applied. An invalid argument raises a TypeError or ValueError.
+
+    A time, such as ``time_ms``, is a ``datetime`` with a time zone, or milliseconds since the Unix
+    epoch. A duration, such as ``window_ms`` or ``wait_s``, is a ``timedelta``, or a number in the
+    unit that its name states.
     """
 
     def __init__(
@@ -46,7 +59,7 @@ class AsyncClient:
         endpoints: str | Sequence[str] | None = None,
         *,
         token: str | None = None,
-        timeout_s: float = 5.0,
+        timeout_s: float | timedelta = 5.0,
         fallback: Fallback = "local",
         fallback_limit: Limit | Sequence[Limit] | None = None,
         limiter_binding: str | None = None,
@@ -116,15 +129,16 @@ class AsyncClient:
         identifier: object,
         type: str | None = None,
         *,
-        requests: int | None = None,
-        window_ms: int | None = None,
+        requests: Amount | None = None,
+        window_ms: Duration | None = None,
         limits: Sequence[Limit] | None = None,
-        cost: float | Mapping[str, float] = 1,
-        wait_s: float = 0,
+        cost: RawCost = 1,
+        wait_s: float | timedelta = 0,
         idempotency_key: str | None = None,
     ) -> Decision:
         """Counts a request against the limiter ``type:identifier``, or ``identifier`` alone. If the
-        cluster returns no decision, the ``fallback`` decides, and ``counted`` is false.
+        cluster returns no decision, the ``fallback`` decides, and ``counted`` is false. A denial is
+        false, as in ``if not client.check(...)``.
 
         Args:
             identifier: the client whose request is counted. It may be untrusted input: if it is
@@ -141,7 +155,8 @@ class AsyncClient:
                 ``{"tokens": 1800}``. Omitted limits count 1, unless they are metered. With 0, the
                 decision only shows whether a request would be allowed. A fraction is rounded up.
                 The check is denied if the cost is negative, not a number, higher than its limit and
-                credits, or names an unknown limit.
+                credits, or names an unknown limit. The logger ``tallykeep`` says why, at most every
+                10 s. A single number applies to every limit.
             wait_s: how long to wait for a turn. A denial is retried after its retry time, or
                 returned at once if that is too late. Not allowed with ``idempotency_key``.
             idempotency_key: calls with the same key and the same arguments are applied once. By
@@ -157,7 +172,11 @@ class AsyncClient:
         return await self._session.check(check, idempotency_key)
 
     async def check_all(
-        self, checks: Sequence[Check], *, wait_s: float = 0, idempotency_key: str | None = None
+        self,
+        checks: Sequence[Check],
+        *,
+        wait_s: float | timedelta = 0,
+        idempotency_key: str | None = None,
     ) -> Decision:
         """Counts 1 to 16 checks atomically: all of them, or none if any is denied or invalid. They
         may have different identifiers and types. The result contains the decision of each in
@@ -171,11 +190,11 @@ class AsyncClient:
         identifier: object,
         type: str | None = None,
         *,
-        requests: int | None = None,
-        window_ms: int | None = None,
+        requests: Amount | None = None,
+        window_ms: Duration | None = None,
         limits: Sequence[Limit] | None = None,
-        cost: float | Mapping[str, float] = 1,
-        time_ms: int | None = None,
+        cost: RawCost = 1,
+        time_ms: Time | None = None,
         idempotency_key: str | None = None,
     ) -> Decision:
         """Like :meth:`check`, but always counts the whole ``cost``, even beyond the limit:
@@ -197,8 +216,8 @@ class AsyncClient:
         identifier: object,
         type: str | None = None,
         *,
-        amount: int | Mapping[str, int],
-        time_ms: int | None = None,
+        amount: Amount | Mapping[str, Amount],
+        time_ms: Time | None = None,
         idempotency_key: str | None = None,
     ) -> Json:
         """Refunds requests that :meth:`check` or :meth:`charge` counted, but never more than were
@@ -225,15 +244,15 @@ class AsyncClient:
         identifier: object,
         type: str | None = None,
         *,
-        requests: int | None = None,
-        window_ms: int | None = None,
+        requests: Amount | None = None,
+        window_ms: Duration | None = None,
         limits: Sequence[Limit] | None = None,
-        cost: float | Mapping[str, float] = 1,
-        ttl_ms: int = 60_000,
+        cost: RawCost = 1,
+        ttl_ms: Duration = 60_000,
         on_expiry: OnExpiry = "release",
-        wait_s: float = 0,
+        wait_s: float | timedelta = 0,
         idempotency_key: str | None = None,
-    ) -> tuple[Decision, AsyncReservation | None]:
+    ) -> ReserveResult[AsyncReservation]:
         """Counts a request like :meth:`check`, before its real cost is known. Returns the decision
         and, if the request is allowed, its reservation. ``cost`` is an estimate, which
         :meth:`AsyncReservation.commit` replaces. A limit may have the algorithm ``"concurrency"``:
@@ -249,17 +268,17 @@ class AsyncClient:
         check = validate_check(identifier, type, requests, window_ms, limits, cost)
         atomic = _api.reserve(check, ttl_ms, on_expiry)
         decision, reservation = await self._decide(atomic, idempotency_key, wait_s)
-        return (decision.results or [decision])[0], reservation
+        return ReserveResult((decision.results or [decision])[0], reservation)
 
     async def reserve_all(
         self,
         checks: Sequence[Check],
         *,
-        ttl_ms: int = 60_000,
+        ttl_ms: Duration = 60_000,
         on_expiry: OnExpiry = "release",
-        wait_s: float = 0,
+        wait_s: float | timedelta = 0,
         idempotency_key: str | None = None,
-    ) -> tuple[Decision, AsyncReservation | None]:
+    ) -> ReserveResult[AsyncReservation]:
         """Like :meth:`reserve`, for several checks that are counted atomically, as by
         :meth:`check_all`. They share one reservation.
         """
@@ -267,22 +286,22 @@ class AsyncClient:
         return await self._decide(atomic, idempotency_key, wait_s)
 
     async def _decide(
-        self, atomic: _api.Atomic, key: str | None, wait_s: float
-    ) -> tuple[Decision, AsyncReservation | None]:
+        self, atomic: _api.Atomic, key: str | None, wait_s: float | timedelta
+    ) -> ReserveResult[AsyncReservation]:
         if wait_s:
             return await wait_for_turn(self._decide_once, atomic, key, wait_s)
         return await self._decide_once(atomic, key)
 
     async def _decide_once(
         self, atomic: _api.Atomic, key: str | None
-    ) -> tuple[Decision, AsyncReservation | None]:
+    ) -> ReserveResult[AsyncReservation]:
         sent_s = time.monotonic()
         decision, held = await self._session.check_atomically(atomic, key)
         if held is None or atomic.ttl_ms is None:
-            return decision, None
+            return ReserveResult(decision, None)
         reservation = AsyncReservation(self._session, held, atomic.checks)
         reservation._renewal.set_expiry(sent_s, atomic.ttl_ms)
-        return decision, reservation
+        return ReserveResult(decision, reservation)
 
     def reservation(self, id: str) -> AsyncReservation:
         """Returns a handle to an existing reservation, such as a queued job's. Does no I/O.
@@ -324,19 +343,21 @@ class AsyncClient:
         type: str,
         *,
         limit: str,
-        id: str,
-        amount: int,
-        expires_time_ms: int | None = None,
+        id: object,
+        amount: Amount,
+        expires_time_ms: Time | None = None,
     ) -> Json:
-        """Grants credits for a metered limit, once for each ``id``, and returns the grant."""
+        """Grants credits for a metered limit, once for each ``id``, and returns the grant. An
+        ``id`` that is not a string, such as a UUID, is spelled like an identifier.
+        """
         fields: Json = {"limit": limit, "id": id, "amount": amount}
         if expires_time_ms is not None:
-            fields["expiresTime"] = expires_time_ms
+            fields["expiresTime"] = validate_time("expires_time_ms", expires_time_ms)
         request = _api.change_account("/grants", identifier, type, **fields)
         return await self._session.execute(request)
 
     async def revoke_grant(
-        self, identifier: object, type: str, *, id: str, amount: int = 0
+        self, identifier: object, type: str, *, id: object, amount: Amount = 0
     ) -> Json:
         """Lowers a grant to ``amount``, and returns the grant. Its field ``removed`` is the number
         of credits that it lost, which excludes those that were already used.
@@ -372,10 +393,10 @@ class AsyncClient:
         type: str,
         *,
         plan: str = OMITTED,
-        pending_plan: Json = OMITTED,
-        billing_period: Json = OMITTED,
-        overrides: Json = OMITTED,
-        block: Json = OMITTED,
+        pending_plan: Mapping[str, Any] = OMITTED,
+        billing_period: Mapping[str, Any] = OMITTED,
+        overrides: Mapping[str, Any] = OMITTED,
+        block: Mapping[str, Any] = OMITTED,
         remove: Sequence[Term] = OMITTED,
         remove_overrides: Sequence[str] = OMITTED,
         confirm: bool = False,
@@ -404,23 +425,22 @@ class AsyncClient:
         Errors as for :meth:`charge`. None raises a ValueError: to remove a term, use ``remove``.
         The call is safe to repeat.
         """
-        fields: Json = {"plan": plan, "pendingPlan": pending_plan, "billingPeriod": billing_period}
-        fields |= {"overrides": overrides, "block": block, "removeOverrides": remove_overrides}
-        request = _api.change_account(
-            "/terms", identifier, type, **fields, remove=remove, confirm=confirm
-        )
+        fields: Json = {"plan": plan, "pending_plan": pending_plan, "overrides": overrides}
+        fields |= {"billing_period": billing_period, "block": block}
+        fields |= {"remove": remove, "remove_overrides": remove_overrides, "confirm": confirm}
+        request = _api.change_account("/terms", identifier, type, **fields)
         return await self._session.execute(request)
 
     async def log(
         self,
-        type: str,
-        action: str,
+        type: object,
+        action: object,
         *,
-        user_id: str | None = None,
-        ip: str | None = None,
-        tenant: str | None = None,
-        details: Mapping[str, Any] | None = None,
-        extra_fields: Mapping[str, Any] | None = None,
+        user_id: object = None,
+        ip: object = None,
+        tenant: object = None,
+        details: Mapping[Any, Any] | None = None,
+        extra_fields: Mapping[Any, Any] | None = None,
         idempotency_key: str | None = None,
     ) -> str:
         """Logs an entry, and returns its id once it is durable on a majority of the nodes.
@@ -428,10 +448,12 @@ class AsyncClient:
         Args:
             type: the category of the event. Like ``action``, it must not be empty.
             action: what was done.
-            user_id: who did it.
+            user_id: who did it. Like ``ip`` and ``tenant``, it is spelled like an identifier if it
+                is not a string, such as ``"7"`` for 7.
             ip: the address from which it was done.
             tenant: the customer that owns the entry.
-            details: any other data. Values that JSON cannot represent become strings.
+            details: any other data. Keys and values that JSON cannot represent become text: ISO
+                8601 for dates and times, ``repr`` for exceptions and bytes, and otherwise ``str``.
             extra_fields: additional top-level fields. ``timestamp`` and ``id`` are stored as
                 ``client_time`` and ``client_id``.
             idempotency_key: see :meth:`check`.
@@ -439,8 +461,9 @@ class AsyncClient:
         No text in ``user_id``, ``ip``, ``details`` and ``extra_fields`` can keep the entry out of
         the log. Values that cannot be stored are escaped or truncated, and listed in ``altered``.
 
-        Errors as for :meth:`charge`. A ``type`` or ``action`` that is not a string raises a
-        TypeError. An empty one, or an extra field that duplicates an argument, raises a ValueError.
+        Errors as for :meth:`charge`. A ``type`` or ``action`` that is None, a number or a container
+        raises a TypeError. An empty one, or an extra field that duplicates an argument, raises a
+        ValueError.
         """
         json = serialize_entry(type, action, user_id, ip, details, extra_fields, tenant)
         return await self._session.log(json, idempotency_key)
@@ -452,13 +475,13 @@ class AsyncClient:
         ``limit`` entries, 0 to 10,000, and 100 by default. ``cursor`` is that of the previous page,
         which must have used the same filters.
 
-        Errors as for :meth:`charge`. A filter that is None raises a ValueError, and any other
-        invalid filter a RequestError.
+        Errors as for :meth:`charge`. An unknown filter raises a TypeError that lists the known
+        ones. None, an empty list or a naive ``datetime`` raises a ValueError.
         """
         return await self._session.execute(_api.query(filters, limit, cursor))
 
     async def read_feed(
-        self, *, cursor: str | None = None, wait_ms: int = 0, **filters: Unpack[Filter]
+        self, *, cursor: str | None = None, wait_ms: Duration = 0, **filters: Unpack[Filter]
     ) -> FeedPage:
         """Returns the next entries that match all filters (:class:`Filter`, without ``order``), in
         commit order. The feed continues at the ``cursor`` of the previous page, or else starts at

@@ -18,6 +18,7 @@ from ._batches import BYTES_MAX, ITEMS_MAX
 from ._checks import validate_int
 from ._client import Client
 from ._entry import serialize_entry
+from ._options import check_all_options
 from ._reports import resend
 from ._throttled_log import ThrottledLog
 from .errors import OutageError, TallykeepError
@@ -34,6 +35,7 @@ class _PendingEntry:
     added_s: float = field(default_factory=time.monotonic)
 
 
+@check_all_options
 class AuditLog:
     """Logs audit entries in order, from a background thread. During an outage, it resends them for
     up to five minutes.
@@ -65,14 +67,14 @@ class AuditLog:
 
     def log(
         self,
-        type: str,
-        action: str,
+        type: object,
+        action: object,
         *,
-        user_id: str | None = None,
-        ip: str | None = None,
-        tenant: str | None = None,
-        details: Mapping[str, Any] | None = None,
-        extra_fields: Mapping[str, Any] | None = None,
+        user_id: object = None,
+        ip: object = None,
+        tenant: object = None,
+        details: Mapping[Any, Any] | None = None,
+        extra_fields: Mapping[Any, Any] | None = None,
     ) -> Future[str | None]:
         """Enqueues an entry, and returns immediately. Arguments as for :meth:`AsyncClient.log`.
 

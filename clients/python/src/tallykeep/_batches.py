@@ -37,7 +37,7 @@ class Batches(Generic[Item, Result]):
 
     def __init__(
         self,
-        build: Callable[[list[Item], str | None], BatchRequest[Result]],
+        build: Callable[[list[Item], str | None], BatchRequest[Result] | list[Item]],
         send: Callable[[Any, float | None], Awaitable[Sequence[Result | Exception]]],
         timeout_s: float,
         loop: asyncio.AbstractEventLoop,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
@@ -12,9 +13,11 @@ from . import _api, _loop
 from ._async_client import AsyncClient
 from ._checks import validate_check
 from ._entry import serialize_entry
+from ._options import check_all_options
+from ._reports import log_unsettled
 from ._reservation import AsyncReservation
 from ._session import wait_for_turn
-from .results import Decision, Export, Filter, Limit
+from .results import Amount, Decision, Duration, Export, Filter, Limit, RawCost, ReserveResult
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -31,11 +34,11 @@ def _blocking(call: _Call[P, T], *, is_cancellable: bool = True) -> _Method[P, T
 
 
 def _blocking_reserve(
-    call: _Call[P, tuple[Decision, AsyncReservation | None]],
-) -> _Method[P, tuple[Decision, Reservation | None]]:
+    call: _Call[P, ReserveResult[AsyncReservation]],
+) -> _Method[P, ReserveResult[Reservation]]:
     @wraps(call)
-    def method(self: Any, /, *args: Any, **kwargs: Any) -> tuple[Decision, Reservation | None]:
-        made: list[tuple[Decision, AsyncReservation | None]] = []
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> ReserveResult[Reservation]:
+        made: list[ReserveResult[AsyncReservation]] = []
 
         async def reserve() -> None:
             made.append(await call(self._inner, *args, **kwargs))
@@ -52,7 +55,7 @@ def _blocking_reserve(
             asyncio.run_coroutine_threadsafe(release(), loop)
             raise
         decision, inner = made[0]
-        return decision, None if inner is None else Reservation(inner)
+        return ReserveResult(decision, None if inner is None else Reservation(inner))
 
     return method
 
@@ -61,6 +64,7 @@ def _with_signature(init: _Method[P, None]) -> Callable[[Callable[..., None]], _
     return wraps(init)
 
 
+@check_all_options
 class Reservation:
     """The blocking version of :class:`tallykeep.AsyncReservation`."""
 
@@ -73,7 +77,7 @@ class Reservation:
     release = _blocking(AsyncReservation.release, is_cancellable=False)
     extend = _blocking(AsyncReservation.extend)
 
-    def record(self, cost: float | Mapping[str, float]) -> None:
+    def record(self, cost: RawCost) -> None:
         """Notes the total cost so far. See :meth:`tallykeep.AsyncReservation.record`."""
         self._inner.record(cost)
 
@@ -88,9 +92,10 @@ class Reservation:
             _loop.run(self._inner.__aexit__(raised), is_cancellable=False)
         except _loop.DeadlockError as error:
             if self._inner._close_block(failed=raised is not None):
-                self._inner._give_up(error, failed=raised is not None)
+                log_unsettled(self._inner._build_final_commit(failed=raised is not None), error)
 
 
+@check_all_options
 class Client:
     """The blocking version of :class:`tallykeep.AsyncClient`. Threads may share an instance. After
     a fork, the child has its own connections and counters.
@@ -132,11 +137,11 @@ class Client:
         identifier: object,
         type: str | None = None,
         *,
-        requests: int | None = None,
-        window_ms: int | None = None,
+        requests: Amount | None = None,
+        window_ms: Duration | None = None,
         limits: Sequence[Limit] | None = None,
-        cost: float | Mapping[str, float] = 1,
-        wait_s: float = 0,
+        cost: RawCost = 1,
+        wait_s: float | timedelta = 0,
         idempotency_key: str | None = None,
     ) -> Decision:
         """Counts a request against a limiter. See :meth:`tallykeep.AsyncClient.check`."""
@@ -145,26 +150,30 @@ class Client:
             return _loop.run(wait_for_turn(self._session.check, check, idempotency_key, wait_s))
         return self._session.check_blocking(check, idempotency_key)
 
+    check.__doc__ = AsyncClient.check.__doc__
+
     def reservation(self, id: str) -> Reservation:
         """Returns a handle to a reservation. See :meth:`tallykeep.AsyncClient.reservation`."""
         return Reservation(self._inner.reservation(id))
 
     def log(
         self,
-        type: str,
-        action: str,
+        type: object,
+        action: object,
         *,
-        user_id: str | None = None,
-        ip: str | None = None,
-        tenant: str | None = None,
-        details: Mapping[str, Any] | None = None,
-        extra_fields: Mapping[str, Any] | None = None,
+        user_id: object = None,
+        ip: object = None,
+        tenant: object = None,
+        details: Mapping[Any, Any] | None = None,
+        extra_fields: Mapping[Any, Any] | None = None,
         idempotency_key: str | None = None,
     ) -> str:
         """Logs an entry, and returns its id. See :meth:`tallykeep.AsyncClient.log`."""
         # Serialize in the caller's thread, because that may run arbitrary application code.
         json = serialize_entry(type, action, user_id, ip, details, extra_fields, tenant)
         return _loop.run(self._session.log(json, idempotency_key))
+
+    log.__doc__ = AsyncClient.log.__doc__
 
     @contextmanager
     def export(

@@ -44,7 +44,7 @@ async def renew_or_readmit(session: Session, id: str) -> int:
             raise _deny_for_now(id, "it has expired, and the cluster awaits an upgrade") from error
         if error.code not in INVALID_COST_CODES:
             raise
-        outcome = deny("rate_limited")
+        raise _report_denial(id, deny("rate_limited"), error) from error
     if isinstance(outcome, Decision):
         raise _report_denial(id, outcome, outcome.reason)
     return outcome

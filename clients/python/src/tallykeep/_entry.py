@@ -3,10 +3,12 @@
 import hashlib
 import json
 import math
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import date, time
 from typing import Any
 
-from ._names import normalize_name, to_utf8, truncate_with_digest
+from ._names import is_container, normalize_name, spell_id, to_utf8, truncate_with_digest
 
 # Maximum size of an entry's JSON. The server accepts slightly more.
 ENTRY_BYTES_MAX = 1_000_000
@@ -19,19 +21,21 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(","
 
 
 def serialize_entry(
-    type: str,
-    action: str,
-    user_id: str | None,
-    ip: str | None,
-    details: Mapping[str, Any] | None,
-    extra_fields: Mapping[str, Any] | None,
-    tenant: str | None = None,
+    type: object,
+    action: object,
+    user_id: object,
+    ip: object,
+    details: Mapping[Any, Any] | None,
+    extra_fields: Mapping[Any, Any] | None,
+    tenant: object = None,
 ) -> bytes:
     """Returns the body of ``POST /log``. :meth:`AsyncClient.log` describes the rules."""
+    whole: dict[str, Any] = {}
     for argument, value in (("type", type), ("action", action)):
-        if not isinstance(value, str):
+        if value is None or isinstance(value, int | float) or is_container(value):
             raise TypeError(f"{argument} must be a string, not {value.__class__.__name__}")
-        if not value:
+        whole[argument] = spell_id(argument, value)
+        if not whole[argument]:
             raise ValueError(f"{argument} must not be empty")
     extra = dict(extra_fields or {})
     arguments = _ARGUMENTS if tenant is None else (*_ARGUMENTS, "tenant")
@@ -39,8 +43,11 @@ def serialize_entry(
     if duplicate is not None:
         raise ValueError(f"extra_fields must not have {duplicate}: log has an argument for it")
     given = {"userId": user_id, "ip": ip, "details": details, "tenant": tenant}
-    present = {key: value for key, value in given.items() if value is not None}
-    whole = {"type": type, "action": action, **present, **extra}
+    whole |= {key: value for key, value in given.items() if value is not None} | extra
+    for key in whole.keys() & {"userId", "ip", "tenant"}:
+        # A value without a spelling must not keep the entry out of the log.
+        with suppress(Exception):
+            whole[key] = spell_id(key, whole[key])
     data = lossy_json(whole)
     return data if len(data) <= ENTRY_BYTES_MAX else _truncate_entry(whole, len(data))
 
@@ -67,36 +74,38 @@ def _to_serializable(value: Any, ancestors: tuple[int, ...]) -> Any:
     """Returns a deep copy in which strings replace values that JSON cannot represent. ``ancestors``
     contains the ids of the enclosing containers.
     """
-    if value is None or isinstance(value, bool | str):
+    if not is_container(value):
+        return _to_scalar(value)
+    if id(value) in ancestors:
+        return "[the object that this is in]"
+    if len(ancestors) == DEPTH_MAX:
+        return "[nested too deep]"
+    inside = (*ancestors, id(value))
+    if isinstance(value, Mapping):
+        return {_to_scalar(key): _to_serializable(one, inside) for key, one in value.items()}
+    return [_to_serializable(one, inside) for one in value]
+
+
+def _to_scalar(value: Any) -> Any:
+    """Returns a value that JSON can represent, also as a key."""
+    # Unlike `isinstance`, `issubclass` is false for a lazy proxy, which the encoder rejects.
+    kind = type(value)
+    if value is None or issubclass(kind, bool | str):
         return value
-    if isinstance(value, float):
+    if issubclass(kind, float):
         if math.isfinite(value):
             return value
         return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
-    if isinstance(value, int):
+    if issubclass(kind, int):
         # Python limits the number of decimal digits that it prints, but not of hexadecimal digits.
         return value if value.bit_length() < 10_000 else hex(value)
-    if isinstance(value, Mapping | Sequence | Set) and not isinstance(value, bytes | bytearray):
-        if id(value) in ancestors:
-            return "[the object that this is in]"
-        if len(ancestors) == DEPTH_MAX:
-            return "[nested too deep]"
-        inside = (*ancestors, id(value))
-        if isinstance(value, Mapping):
-            return {
-                key if isinstance(key, str) else _safe_repr(key): _to_serializable(one, inside)
-                for key, one in value.items()
-            }
-        return [_to_serializable(one, inside) for one in value]
-    return _safe_repr(value)
-
-
-def _safe_repr(value: object) -> str:
-    """Returns ``repr(value)``, or a placeholder if that raises."""
     try:
-        return repr(value)
+        if isinstance(value, date | time):
+            return value.isoformat()
+        # `str` would omit the class of an exception, and may warn about bytes.
+        return repr(value) if isinstance(value, BaseException | bytes | bytearray) else str(value)
     except Exception:
-        return f"[a {value.__class__.__name__}]"
+        return f"[a {kind.__name__}]"
 
 
 def _truncate_entry(whole: dict[str, Any], size_bytes: int) -> bytes:
@@ -142,4 +151,4 @@ def _truncate(value: Any, path: str, *, is_name: bool) -> tuple[str, dict[str, A
 
 def _pointer_token(key: object) -> str:
     """Escapes a key for use in a JSON Pointer (RFC 6901)."""
-    return str(key).replace("~", "~0").replace("/", "~1")
+    return str(_to_scalar(key)).replace("~", "~0").replace("/", "~1")

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from . import _loop
 from ._api import Json
-from ._checks import REQUESTS_MAX, Config, Cost, ValidCheck, has_unknown_name
+from ._checks import REQUESTS_MAX, Config, Cost, ValidCheck, explain_unknown_name, log_invalid_cost
 from ._counts import Claim, CountedClaim, Counts, Rule
-from ._reports import Reports
+from ._reports import Reports, logger
 from ._settings import Settings
 from ._throttled_log import ThrottledLog
 from .errors import RequestError
@@ -102,7 +102,13 @@ class Fallback:
 
     def warn(self, reason: Exception) -> None:
         """Logs that the cluster has returned no decision."""
-        self._log.add(f"{reason} (the fallback is {self._settings.fallback!r})")
+        effect = f"the fallback is {self._settings.fallback!r}"
+        if self._settings.fallback == "local" and self._settings.fallback_limits is None:
+            effect += (
+                ", which denies every check whose policy this client has not received yet: "
+                "set fallback_limit to count those in memory"
+            )
+        self._log.add(f"{reason} ({effect})")
 
     def decide(
         self,
@@ -130,11 +136,14 @@ class Fallback:
             stages = [self._find_stage(one, now_ms + epoch_ms) for one in checks]
             configs = map(self._find_applied_limits, checks, stages)
             claims = [_build_claims(*one, ttl_ms or 0) for one in zip(checks, configs, strict=True)]
-            flat = [claim for each in claims for claim in each or ()]
-            if waits_ms := {*map(self._rule_out, checks, defined, stages, claims)} - {0}:
-                return deny("outage", len(checks), None if None in waits_ms else RETRY_MS_MAX), None
+        # This logs, and a log handler may call the client, so the lock must be free.
+        if waits_ms := {*map(self._rule_out, checks, defined, stages, claims)} - {0}:
+            return deny("outage", len(checks), None if None in waits_ms else RETRY_MS_MAX), None
+        flat = [claim for each in claims for claim in each or ()]
+        with self._lock:
+            now_ms, epoch_ms = read_clock()
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
-                message = "a concurrency limit needs a reservation"
+                message = "a concurrency limit needs a reservation: call reserve instead of check"
                 raise RequestError(message, status=400, code="reservation_required")
             if self._settings.fallback == "local" and None not in claims and not is_excess:
                 limits, claimed = self._counts.try_count(flat, now_ms, epoch_ms)
@@ -166,16 +175,21 @@ class Fallback:
             RequestError: the cluster would reject the cost.
         """
         if isinstance(cost, dict) and held.names is not None and not cost.keys() <= held.names:
-            message = "the cost names a limit that was not reserved"
-            raise RequestError(message, status=400, code="unknown_limit")
+            names = [name for name in cost if name not in held.names]
+            message = f"the cost names {names}: reserve each limit that it names, if only with 0"
+            error = RequestError(message, status=400, code="unknown_limit")
+            error._unknown_limits = names
+            raise error
         if isinstance(cost, int) and cost > 0 and held.needs_names:
             message = "the cost must name its limits, which were reserved with different costs"
             raise RequestError(message, status=400, code="invalid_field")
         is_work_cost = isinstance(cost, int) and cost > 0 and held.has_named_cost
+        if isinstance(cost, dict) and held.names is None:
+            _log_unreserved([one.check for one in held.entries if isinstance(one, Usage)], cost)
         while held.entries:
             entry = held.entries.pop()
             if isinstance(entry, Usage):
-                self._report(entry, _find_billed_cost(entry, cost, failed=failed))
+                self._report(entry, cost, failed=failed)
                 continue
             rule = entry.claim.rule
             default = 0 if failed and rule.name in held.work_limits else entry.claim.cost
@@ -185,9 +199,12 @@ class Fallback:
             with self._lock:
                 self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
 
-    def _report(self, usage: Usage, cost: Cost) -> None:
-        check = usage.check
-        charge = partial(self._reports.charge, check.type, check.identifier, cost, usage.time_ms)
+    def _report(self, usage: Usage, cost: Cost | None, *, failed: bool) -> None:
+        check, billed = usage.check, _find_billed_cost(usage, cost, failed=failed)
+        # Names that only the commit has stated may be wrong, unless the policy is cached.
+        estimate = check.cost if isinstance(check.cost, int) and not failed else 0
+        estimate = estimate if isinstance(billed, dict) else 0
+        charge = partial(self._reports.charge, check, billed, usage.time_ms, estimate)
         if usage.after is None:
             charge()
         else:
@@ -213,13 +230,17 @@ class Fallback:
         milliseconds, which is None unless the limits are only a guess or are about to change.
         """
         limits = defined or self._settings.fallback_limits
-        if limits is not None and has_unknown_name(check.cost, limits):
+        source = "" if defined else " (in fallback_limit)"
+        if limits is not None and (problem := explain_unknown_name(check.cost, limits)):
+            log_invalid_cost([check], problem + source)
             return None if defined else RETRY_MS_MAX
         allows_all = self._settings.fallback == "allow"
         for rule, _, cost in claims or ():
             # Credits may cover a cost above a metered limit. A block is a limit of 0.
             is_excluded = cost > rule.capacity if rule.capacity else not allows_all
             if is_excluded and not rule.is_metered:
+                if rule.capacity:
+                    log_invalid_cost([check], _explain_excess(check, rule, cost) + source)
                 return None if defined and "expiresTime" not in stage else RETRY_MS_MAX
         return 0
 
@@ -239,6 +260,14 @@ class Fallback:
         plan = self._policies.get((check.type, stage.get("plan")), {})
         limits = check.config or stage.get("limits") or plan.get("limits")
         return limits or self._find_defined_limits(check) or self._settings.fallback_limits
+
+
+def _explain_excess(check: ValidCheck, rule: Rule, cost: int) -> str:
+    limit = "the unnamed limit" if rule.name is None else f"the limit {rule.name!r}"
+    problem = f"the cost {cost} exceeds {limit}, which allows {rule.capacity} at once"
+    if isinstance(check.cost, dict):
+        return problem
+    return f"{problem}. A number applies to every limit: to apply it to one, pass {{name: cost}}"
 
 
 def _build_claims(check: ValidCheck, config: Config | None, ttl_ms: int) -> list[Claim] | None:
@@ -286,6 +315,17 @@ def _build_held(
     return Held(
         entries, known_names, len(metered_costs) > 1, ttl_ms, frozenset(work_limits), has_named_cost
     )
+
+
+def _log_unreserved(checks: list[ValidCheck], cost: dict[str, int]) -> None:
+    """Logs the part of a cost that no check can bill, because each has reserved other names."""
+    for check in checks:
+        if not isinstance(check.cost, dict):
+            return
+        cost = {name: count for name, count in cost.items() if name not in check.cost}
+    if checks and cost:
+        message = "for %r of the type %r, will bill only the reserved limits, and not %s"
+        logger.error(message, checks[0].identifier, checks[0].type, cost)
 
 
 # Rule 13 of docs/reference/counting.md.

@@ -3,6 +3,8 @@
 import hashlib
 import inspect
 import re
+from collections import UserString
+from collections.abc import Mapping, Sequence, Set
 
 NAME_BYTES_MAX = 512
 # Maximum length of the prefix that is kept when a text is truncated.
@@ -32,14 +34,30 @@ def normalize_identifier(value: object) -> str:
     Raises:
         TypeError: the value indicates a programming error that would count the wrong user.
     """
-    return normalize_name(value if isinstance(value, str) else _to_js_string(value, 0)) or "-"
+    return normalize_name(_spell("identifier", value, 0)) or "-"
 
 
 def require_identifier(value: object) -> str:
     """Normalizes the identifier of a billing call. An empty one would select the account ``-``."""
-    if not _to_js_string(value, 0):
+    if not _spell("identifier", value, 0):
         raise ValueError("identifier must not be empty or None")
     return normalize_identifier(value)
+
+
+def spell_id(argument: str, value: object) -> object:
+    """Spells a user id, a tenant, a filter's value or a grant's id like an identifier. None and
+    containers are returned unchanged, because their spelling would lose information.
+
+    Raises:
+        TypeError: see :func:`normalize_identifier`.
+    """
+    return value if value is None or is_container(value) else _spell(argument, value, 0)
+
+
+def is_container(value: object) -> bool:
+    """Returns true if a value corresponds to an object or an array in JSON."""
+    is_text = isinstance(value, str | UserString | bytes | bytearray)
+    return not is_text and isinstance(value, Mapping | Sequence | Set)
 
 
 def reject_unresolved(argument: str, value: object) -> None:
@@ -48,9 +66,14 @@ def reject_unresolved(argument: str, value: object) -> None:
         raise TypeError(f"{argument} must be a value, not {value.__class__.__name__}")
 
 
-def _to_js_string(value: object, depth: int) -> str:
+def _spell(argument: str, value: object, depth: int) -> str:
     """Converts JSON values to strings as JavaScript does, so that all clients share counters."""
-    reject_unresolved("identifier", value)
+    # Unlike `isinstance`, `issubclass` is false for a lazy proxy of a string.
+    if depth == 0 and issubclass(type(value), str):
+        # For an enum that is also a string, `str` would return the member's name. Inside a list,
+        # that name is the spelling under which existing counts are stored.
+        return str.__str__(value)
+    reject_unresolved(argument, value)
     match value:
         case None:
             return ""
@@ -63,12 +86,14 @@ def _to_js_string(value: object, depth: int) -> str:
         case bytes() | bytearray():
             return value.decode(errors="surrogateescape")
         case list() | tuple() if depth < _DEPTH_MAX:
-            return ",".join(_to_js_string(one, depth + 1) for one in value)
+            return ",".join(_spell(argument, one, depth + 1) for one in value)
         case list() | tuple() | dict():
             return "[object Object]"
     if not isinstance(value, int | float) and type(value).__str__ is object.__str__:
         # The default string may contain a memory address, which differs for each request.
-        raise TypeError(f"identifier must define __str__, unlike {type(value).__name__}")
+        raise TypeError(
+            f"{argument} must define __str__, unlike {type(value).__name__}: pass an id"
+        )
     return str(value)
 
 

@@ -6,10 +6,12 @@ import re
 from ipaddress import IPv4Address, ip_address
 
 from ._checks import validate_int
+from ._options import check_options
 
 _WITH_PORT = re.compile(r"\[(.*)\](?::\d+)?|([\d.]+):\d+")
 
 
+@check_options
 def network_of(address: str | None, prefix_length: int = 64) -> str:
     """Returns the identifier by which to limit a client's IP address. For IPv4, including mapped
     addresses such as ``::ffff:1.2.3.4``, this is the address itself. For IPv6, it is the network

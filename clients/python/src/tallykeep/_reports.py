@@ -5,7 +5,7 @@ import atexit
 import json
 import logging
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from itertools import islice
 from typing import Any, TypeGuard
@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 from . import _api, _loop
 from ._api import BatchRequest, Json, Request, Reserved, Settlement
-from ._checks import Cost
+from ._checks import Cost, ValidCheck
 from ._entry import to_json
 from ._nodes import KEY_TTL_MARGIN_S
 from ._throttled_log import ThrottledLog
@@ -53,17 +53,67 @@ async def resend(
     raise OutageError(f"no acknowledgement within {RESEND_S:g} s")
 
 
+async def send_settlements(
+    execute: Execute, batch: list[Settlement], deadline_s: float | None = None
+) -> list[str | Exception]:
+    """Returns the outcome of each settlement. The commit of a block whose cost is rejected is
+    changed in place and sent again, so a later resend is also one without the rejected part.
+    """
+    results: list[str | Exception] = await execute(_api.settle_batch(batch, None), deadline_s)
+    again = []
+    for index, (settlement, result) in enumerate(zip(batch, results, strict=True)):
+        if settlement.drop_rejected_cost(result):
+            again.append(index)
+        elif isinstance(result, str):
+            log_rejected_cost(settlement)
+    if again:
+        try:
+            outcomes = await send_settlements(execute, [batch[one] for one in again], deadline_s)
+        except (RuntimeError, TallykeepError) as error:
+            outcomes = [error] * len(again)
+        for index, outcome in zip(again, outcomes, strict=True):
+            results[index] = outcome
+    return results
+
+
+def log_rejected_cost(commit: Settlement) -> None:
+    """Logs what a successful commit has billed, if a part of its cost was rejected before."""
+    if commit.rejected is None:
+        return
+    if commit.cost is None:
+        billed = "nothing, because the work failed" if commit.failed else "the reserved cost"
+    else:
+        rest = "" if commit.failed else ", and the reserved cost of any other limit"
+        billed = to_json(commit.cost).decode() + rest
+    known, rejected = _describe_reserved(commit.checks), _describe_rejected(commit)
+    logger.error("for the reservation %s%s, billed %s%s", commit.id, known, billed, rejected)
+
+
 def log_unsettled(settlement: Settlement, reason: object) -> None:
     """Logs what is known of a failed settlement, and then its item for ``POST /settle/batch``."""
-    item = settlement.json.decode()
-    reserved = [
-        {"type": one.type, "identifier": one.identifier, "cost": one.cost}
-        for one in settlement.checks
-    ]
-    known = f", which reserved {to_json(reserved).decode()}" if reserved else ""
+    item, known = settlement.json.decode(), _describe_reserved(settlement.checks)
     doubt = " (it may be billed already)" if settlement.in_doubt or _is_in_doubt(reason) else ""
-    logger.error("could not settle %s%s: %s%s", item, known, reason, doubt)
+    rejected = _describe_rejected(settlement)
+    logger.error("could not settle %s%s: %s%s%s", item, known, reason, doubt, rejected)
     logger.error("%s", item)
+
+
+def _describe_reserved(checks: Sequence[ValidCheck]) -> str:
+    reserved = [
+        {"type": one.type, "identifier": one.identifier, "cost": one.cost} for one in checks
+    ]
+    return f", which reserved {to_json(reserved).decode()}" if reserved else ""
+
+
+def _describe_rejected(commit: Settlement) -> str:
+    if commit.rejected is None:
+        return ""
+    cost, reason = commit.rejected
+    return f"; did not bill the recorded cost {to_json(cost).decode()}: {reason}"
+
+
+def _encode_charge(charge: Json) -> bytes:
+    return to_json({name: value for name, value in charge.items() if name != "estimate"})
 
 
 def has_expired(result: object) -> TypeGuard[RequestError]:
@@ -118,14 +168,17 @@ class Reports:
         self._log = ThrottledLog(logger, "charges that were not reported")
 
     def charge(
-        self, type: str | None, identifier: str, cost: Cost, time_ms: int, *, in_doubt: bool = False
+        self, check: ValidCheck, cost: Cost, time_ms: int, estimate: int, *, in_doubt: bool = False
     ) -> None:
-        """Enqueues a cost that the fallback has allowed, or logs it if it may be billed already."""
+        """Enqueues a cost that the fallback has allowed, or logs it if it may be billed already.
+        If the cluster does not know a name in ``cost``, ``estimate`` is charged instead.
+        """
         if any(cost.values()) if isinstance(cost, dict) else cost:
             second_ms = time_ms - time_ms % 1000
-            charge = {"type": type, "identifier": identifier, "cost": cost, "time": second_ms}
+            charge: Json = {"type": check.type, "identifier": check.identifier, "cost": cost}
+            charge |= {"time": second_ms, "estimate": estimate}
             if in_doubt:
-                line = to_json(charge).decode()
+                line = _encode_charge(charge).decode()
                 logger.error("could not report %s (it may be billed already)", line)
                 logger.error("%s", line)
                 return
@@ -177,7 +230,7 @@ class Reports:
         # SINCE_0_4: an older cluster does not name an expired reservation.
         is_charged = has_expired(result) and item["onExpiry"] == "charge"
         if id is not None:
-            self.settle(_api.settle(id, "release"))
+            self.settle(Settlement(id, "release"))
         elif is_charged or _is_in_doubt(result):
             _abandon_orphans([orphan], result)
             return
@@ -187,7 +240,7 @@ class Reports:
         """Logs the charges and settlements that are still queued when the program exits."""
         reason = "the program exited before the cluster responded"
         for charge in list(self._sums.values()):
-            self._give_up(to_json(charge), reason)
+            self._give_up(_encode_charge(charge), reason)
         for settlement in list(self._settling.values()):
             # An attempt may be in flight.
             settlement.in_doubt = True
@@ -213,10 +266,11 @@ class Reports:
         if total := self._sums.get(key):
             old = total["cost"]
             total["cost"] = {one: old[one] + cost[one] for one in cost} if names else old + cost
+            total["estimate"] += charge["estimate"]
         elif len(self._sums) < SUMS_MAX:
             self._sums[key] = charge
         else:
-            self._give_up(to_json(charge), "too many charges are queued")
+            self._give_up(_encode_charge(charge), "too many charges are queued")
         if not self._is_draining:
             self._is_draining = True
             self._spawn(self._drain())
@@ -236,11 +290,11 @@ class Reports:
                     await asyncio.sleep(RESEND_PAUSE_S)
                     continue
                 while self._sums:
-                    self._give_up(to_json(self._sums.popitem()[1]), error)
+                    self._give_up(_encode_charge(self._sums.popitem()[1]), error)
         self._is_draining = False
 
     async def _send(self, batch: list[dict[str, Any]]) -> None:
-        request = _api.charge_batch([to_json(charge) for charge in batch], None)
+        request = _api.charge_batch([_encode_charge(charge) for charge in batch], None)
 
         def retry(_: Exception) -> bool:
             return request.in_doubt and not self._is_closing
@@ -254,8 +308,13 @@ class Reports:
                 raise
             results = [error] * len(batch)
         for charge, result in zip(batch, results, strict=True):
-            if isinstance(result, Exception):
-                self._give_up(to_json(charge), result)
+            is_misnamed = isinstance(result, RequestError) and result.code == "unknown_limit"
+            if is_misnamed and (estimate := charge["estimate"]):
+                message = "did not bill %s, and will bill the reserved cost %d instead: %s"
+                logger.error(message, _encode_charge(charge).decode(), estimate, result)
+                self._add(charge | {"cost": estimate, "estimate": 0})
+            elif isinstance(result, Exception):
+                self._give_up(_encode_charge(charge), result)
 
     async def _release_orphans(self, request: BatchRequest[Reserved], end_s: float) -> None:
         is_last = False
@@ -287,7 +346,7 @@ class Reports:
         while queued := list(self._settling.values()):
             batch = queued[:BATCH_MAX]
             try:
-                results = await self._execute(_api.settle_batch(batch, None))
+                results = await send_settlements(self._execute, batch)
             except (RuntimeError, TallykeepError) as error:
                 # `close` must not wait for a timeout for each further batch.
                 batch = queued if self._is_closing else batch

@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 from . import _api
 from ._api import Settlement
-from ._checks import Cost, ValidCheck
+from ._checks import Cost, ValidCheck, round_cost
 from ._confirmation import confirm, renew_or_readmit
 from ._fallback import Held
+from ._options import check_all_options
 from ._renewal import Renewal
-from ._reports import log_unsettled
+from ._reports import log_rejected_cost, log_unsettled
 from ._session import Session
-from .errors import OutageError, ReservationError, TallykeepError
+from .errors import OutageError, RequestError, ReservationError, TallykeepError
+from .results import Duration, RawCost
 
 # The id of every reservation that the fallback allowed. They do not exist in the cluster.
 LOCAL = "local"
@@ -26,14 +28,16 @@ _UNBILLABLE = (
 )
 
 
+@check_all_options
 class AsyncReservation:
     """Capacity that :meth:`AsyncClient.reserve` has reserved, until its real cost is known.
 
     As a context manager, it is renewed while the block runs, for up to a day, provided that the
     event loop is not blocked. It commits at the end of the block, unless the block has settled it.
     If the block raises or is cancelled, metered limits and those that the reserved ``cost`` names
-    count 0, unless :meth:`record` has set their cost. That commit never raises: if it cannot be
-    billed, it is written to the logger ``tallykeep.usage``. A block of a handle from
+    count 0, unless :meth:`record` has set their cost. That commit never raises. If its cost is
+    rejected, it is repeated without the names that were not reserved, or else without a cost. What
+    cannot be billed is written to the logger ``tallykeep.usage``. A block of a handle from
     :meth:`AsyncClient.reservation` commits only on success.
 
     A commit or release that has started is sent even if its task is cancelled. After an
@@ -60,14 +64,14 @@ class AsyncReservation:
         self._is_settled = False
         self._renewal = Renewal(partial(session.renew, reserved))
 
-    def record(self, cost: float | Mapping[str, float]) -> None:
+    def record(self, cost: RawCost) -> None:
         """Notes the total cost so far, in the format of :meth:`commit`. Limits that a mapping omits
         keep their recorded cost. Does no I/O.
         """
         self._discard_stale_record()
-        self._recorded = _merge_costs(self._recorded, _api.validate_cost(cost))
+        self._recorded = _merge_costs(self._recorded, round_cost(cost))
 
-    async def commit(self, cost: float | Mapping[str, float] | None = None) -> None:
+    async def commit(self, cost: RawCost | None = None) -> None:
         """Sets the real cost. If it is less than the reserved cost, the difference is refunded.
         If it is more, all of it is counted, even beyond the limit.
 
@@ -86,20 +90,24 @@ class AsyncReservation:
             ValueError: the handle was made from the id ``local``, which cannot be billed.
             TallykeepError: see :meth:`AsyncClient.charge`.
         """
-        real = _merge_costs(self._recorded, None if cost is None else _api.validate_cost(cost))
+        real = _merge_costs(self._recorded, None if cost is None else round_cost(cost))
+        if not self._is_billable:
+            raise ValueError(_UNBILLABLE)
+        commit = Settlement(self.id, "commit", real, checks=self._checks)
+        commit.ends_attempt = self._is_in_attempt
         try:
-            await self._commit(real, failed=False, ends_attempt=self._is_in_attempt)
+            await self._settle(commit)
         except TallykeepError as error:
             # After an outage, the commit is resent. After a 400, the reservation is still open.
             if not isinstance(error, OutageError) and error.status != 400:
-                log_unsettled(_api.settle(self.id, "commit", real, checks=self._checks), error)
+                log_unsettled(commit, error)
             raise
 
     async def release(self) -> None:
         """Refunds everything that was reserved. Errors as for :meth:`commit`."""
-        await self._settle(_api.settle(self.id, "release", checks=self._checks), 0)
+        await self._settle(Settlement(self.id, "release", checks=self._checks))
 
-    async def extend(self, ttl_ms: int) -> None:
+    async def extend(self, ttl_ms: Duration) -> None:
         """Sets the reservation to expire ``ttl_ms`` from now: 1 to 86,400,000 (a day). An expired
         reservation cannot be extended. Raises the same errors as :meth:`commit`.
         """
@@ -165,27 +173,20 @@ class AsyncReservation:
         """Commits the recorded cost. Raises no error, which would replace the work's outcome."""
         if not self._close_block(failed=failed):
             return
+        commit = self._build_final_commit(failed=failed)
         try:
-            await self._commit(self._recorded, failed=failed, ends_attempt=self._is_from_id)
+            await self._settle(commit)
         except OutageError:
             pass  # The commit is resent in the background.
         except (RuntimeError, TallykeepError) as error:
-            self._give_up(error, failed=failed)
+            log_unsettled(commit, error)
 
-    def _give_up(self, error: Exception, *, failed: bool) -> None:
-        commit = _api.settle(self.id, "commit", self._recorded, failed=failed, checks=self._checks)
-        log_unsettled(commit, error)
+    def _build_final_commit(self, *, failed: bool) -> Settlement:
+        commit = Settlement(self.id, "commit", self._recorded, failed, self._checks)
+        commit.ends_attempt, commit.ends_block = self._is_from_id, True
+        return commit
 
-    async def _commit(self, cost: Cost | None, *, failed: bool, ends_attempt: bool) -> None:
-        if not self._is_billable:
-            raise ValueError(_UNBILLABLE)
-        commit = _api.settle(self.id, "commit", cost, failed=failed, checks=self._checks)
-        commit.ends_attempt = ends_attempt
-        await self._settle(commit, cost, failed=failed)
-
-    async def _settle(
-        self, settlement: Settlement, cost: Cost | None, *, failed: bool = False
-    ) -> None:
+    async def _settle(self, settlement: Settlement) -> None:
         was_settled, self._is_settled = self._is_settled, True
         renewal_loop = self._renewal.loop
         self._renewal.stop()
@@ -193,7 +194,7 @@ class AsyncReservation:
             if self.id != LOCAL:
                 await self._session.settle(settlement)
             elif self._held is not None:
-                self._session.fallback.settle(self._held, cost, failed=failed)
+                self._settle_locally(self._held, settlement)
         except TallykeepError as error:
             if error.status == 400 and not isinstance(error, OutageError):
                 # The cost was rejected, so the end of the block must still free the reservation.
@@ -201,6 +202,16 @@ class AsyncReservation:
                 if renewal_loop is not None and self._interrupt in self._session.open_blocks:
                     self._renewal.start(renewal_loop)
             raise
+
+    def _settle_locally(self, held: Held, settlement: Settlement) -> None:
+        settle = partial(self._session.fallback.settle, held, failed=settlement.failed)
+        try:
+            settle(0 if settlement.action == "release" else settlement.cost)
+        except RequestError as error:
+            if not settlement.drop_rejected_cost(error):
+                raise
+            settle(settlement.cost)
+            log_rejected_cost(settlement)
 
 
 def _merge_costs(old: Cost | None, new: Cost | None) -> Cost | None:

@@ -11,6 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
+from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
@@ -18,11 +19,12 @@ from . import _api, _batches, _loop
 from ._api import Atomic, BatchRequest, Request, Reserved, Result, Settlement
 from ._backlog import LANES, ORDINARY, SOME_IDENTIFIERS, Backlog
 from ._batches import Batches, copy_error
-from ._checks import ValidCheck, unknown_limits
+from ._checks import ValidCheck, log_invalid_cost
 from ._fallback import Fallback, Held, deny
 from ._http import Response
+from ._names import normalize_name
 from ._nodes import Nodes
-from ._reports import Reports, has_expired, is_superseded
+from ._reports import Reports, has_expired, is_superseded, send_settlements
 from ._settings import Settings, validate_wait
 from .errors import OutageError, RequestError, TallykeepError
 from .results import Decision
@@ -66,8 +68,9 @@ class _LoopState:
             Batches(reserve, partial(session._reserve, lane), timeout_s, loop, release)
             for lane in LANES
         ]
-        self.settlements = Batches(
-            _api.settle_batch, execute, timeout_s, loop, session._resend_failed
+        settle = partial(send_settlements, execute)
+        self.settlements = Batches[Settlement, str](
+            lambda items, _: items, settle, timeout_s, loop, session._resend_failed
         )
         self.charges = Batches(_api.charge_batch, execute, timeout_s, loop)
         self.entries = Batches(_api.log_batch, execute, timeout_s, loop)
@@ -141,6 +144,7 @@ class Session:
         """Decides a check. It is sent in a batch, unless the caller passed an idempotency key."""
         state = self._loop_state()
         if check.cost is None:
+            log_invalid_cost([check], check.problem)
             return deny("rate_limited")
         if self._outage is not None and (outage := await self._current_outage(state, check)):
             return self._to_decision(check, outage)
@@ -197,7 +201,8 @@ class Session:
         its id, or the claims that the fallback counted.
         """
         state, checks = self._loop_state(), atomic.checks
-        if any(check.cost is None for check in checks):
+        if invalid := [check for check in checks if check.cost is None]:
+            log_invalid_cost(invalid[:1], invalid[0].problem)
             return deny("rate_limited", len(checks)), None
         if self._outage is not None and (outage := await self._current_outage(state, checks[0])):
             return self.fallback.decide(checks, atomic.ttl_ms, outage, report=True)
@@ -333,7 +338,7 @@ class Session:
 
     def _release_unclaimed(self, atomic: Atomic, outcome: Reserved | Exception) -> None:
         if isinstance(outcome, tuple) and outcome[1] is not None:
-            self.reports.settle(_api.settle(outcome[1], "release", checks=atomic.checks))
+            self.reports.settle(Settlement(outcome[1], "release", checks=atomic.checks))
 
     def _resend_failed(self, settlement: Settlement, outcome: str | Exception) -> None:
         if isinstance(outcome, Exception):
@@ -357,8 +362,9 @@ class Session:
             # If the cluster has made a reservation that expires unbilled, only the report counts.
             return decide(report=on_expiry == "release" or not error._in_doubt)
         if isinstance(error, RequestError) and error.code in INVALID_COST_CODES:
-            if error.code == "unknown_limit":
-                unknown_limits.add(str(error))
+            # The message of a 0.4 node names neither the cost nor the limit.
+            costs = normalize_name(", ".join(repr(check.cost) for check in checks))
+            log_invalid_cost(checks, f"{error} (the cost is {costs})")
             return deny("rate_limited", len(checks)), None
         raise copy_error(error)
 
@@ -386,7 +392,10 @@ class Session:
 
 
 async def wait_for_turn(
-    attempt: Callable[[Any, None], Awaitable[Decided]], item: object, key: str | None, wait_s: float
+    attempt: Callable[[Any, None], Awaitable[Decided]],
+    item: object,
+    key: str | None,
+    wait_s: float | timedelta,
 ) -> Decided:
     """Repeats an attempt until it is allowed, or until its retry time is not within ``wait_s``."""
     deadline_s = time.monotonic() + validate_wait(wait_s, key)

@@ -6,6 +6,7 @@ import ssl
 from base64 import urlsafe_b64decode
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from urllib.parse import quote, urlsplit
 
 from ._checks import Config, type_error, validate_name
@@ -84,22 +85,28 @@ def encode_binding(argument: str, name: str | None) -> str | None:
     return None if name is None else quote(validate_name(argument, name), safe="")
 
 
-def validate_timeout(value: float) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise type_error("timeout_s", "a number of seconds", value)
+def validate_timeout(timeout: float | timedelta) -> float:
+    value = _convert_to_seconds("timeout_s", timeout)
     # NaN fails this comparison too.
     if not 0.001 <= value <= TIMEOUT_S_MAX:
         raise ValueError(f"timeout_s must be a number of seconds from 0.001 to {TIMEOUT_S_MAX:g}")
     return float(value)
 
 
-def validate_wait(value: float, key: str | None) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise type_error("wait_s", "a number of seconds", value)
+def validate_wait(wait: float | timedelta, key: str | None) -> float:
+    value = _convert_to_seconds("wait_s", wait)
     if not value >= 0:
         raise ValueError("wait_s must be a number of seconds, at least 0")
     if key is not None:
         raise ValueError("wait_s cannot be combined with idempotency_key, which repeats a denial")
+    return value
+
+
+def _convert_to_seconds(name: str, value: float | timedelta) -> float:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise type_error(name, "a number of seconds or a timedelta", value)
     return value
 
 

@@ -9,6 +9,7 @@ An argument of the wrong type raises a ``TypeError``, and one that is out of ran
 Both name the argument, and are raised before anything is sent.
 """
 
+from collections.abc import Collection
 from typing import Literal
 
 from .results import Decision
@@ -28,6 +29,8 @@ class TallykeepError(Exception):
     _in_doubt = False
     # Internal: the id of the reservation that an earlier attempt has made, if it has expired.
     _expired_reservation: str | None = None
+    # Internal: the names in a commit's cost that were not reserved, if they are known.
+    _unknown_limits: Collection[str] = ()
 
     def __init__(
         self,

@@ -13,9 +13,10 @@ import litellm
 from litellm.integrations.custom_logger import CustomLogger
 
 from ._async_client import AsyncClient
+from ._options import check_options
 from ._reservation import AsyncReservation
 from ._tokens import PASS_THROUGH, Call, bad_request, estimate_max_tokens, hides_usage, used_tokens
-from .results import Limit
+from .results import Duration, Limit
 
 __all__ = ["Call", "TokenBudget", "estimate_max_tokens", "identify_payer"]
 
@@ -94,6 +95,7 @@ class TokenBudget(CustomLogger):
     # Also run the failure hook for a stream that fails and has a fallback.
     logs_every_failed_attempt = True
 
+    @check_options
     def __init__(
         self,
         client: AsyncClient,
@@ -103,7 +105,7 @@ class TokenBudget(CustomLogger):
         token_limits: Sequence[str] = ("tokens",),
         identifier: Callable[[Call], str] = identify_payer,
         tokens: Callable[[Call], int | None] = estimate_max_tokens,
-        ttl_ms: int = 600_000,
+        ttl_ms: Duration = 600_000,
     ) -> None:
         """Creates a budget. Does no I/O.
 

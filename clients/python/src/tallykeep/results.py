@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypedDict
+from datetime import datetime, timedelta
+from decimal import Decimal
+from fractions import Fraction
+from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from zoneinfo import ZoneInfo
+
+from ._options import check_all_options
 
 Algorithm = Literal["fixed-window", "sliding-window", "token-bucket", "concurrency"]
 Period = Literal["day", "week", "month", "year"]
@@ -12,51 +18,67 @@ OnExpiry = Literal["release", "charge"]
 Fallback = Literal["local", "allow", "deny"]
 Reason = Literal["blocked", "insufficient_credits", "rate_limited", "open_reservations", "outage"]
 Term = Literal["plan", "pendingPlan", "billingPeriod", "block"]
+Time = datetime | float | Decimal
+"""A ``datetime`` with a time zone, or milliseconds since the Unix epoch. It is rounded down."""
+Duration = int | Decimal | timedelta
+"""A whole number of milliseconds, or a ``timedelta``, which is rounded up to one."""
+Amount = int | Decimal
+"""A whole number."""
+RawCost = float | Decimal | Fraction | Mapping[str, float | Decimal | Fraction]
+"""A number, or a number for each limit name. Fractions are rounded up."""
+
+Handle = TypeVar("Handle")
 
 
+@check_all_options
 @dataclass(frozen=True)
 class Limit:
     """A rate limit: the number of requests allowed per ``window_ms``, per ``period``, or at the
     same time if the ``algorithm`` is ``"concurrency"``.
     """
 
-    requests: int
+    requests: Amount
     """Number of requests allowed: 0 to 2^53-1. With 0, all requests are denied."""
-    window_ms: int | None = None
+    window_ms: Duration | None = None
     """Length of the window: 1 to 34,560,000,000 (400 days)."""
     algorithm: Algorithm = "fixed-window"
     """How requests are counted. Only reservations can use ``"concurrency"``."""
-    burst: int | None = None
+    burst: Amount | None = None
     """Maximum requests that a token bucket allows at once: 1 to 2^53-1, default ``requests``."""
     name: str | None = None
     """The limit's name: 1 to 64 bytes. Limits with different names are counted separately."""
     period: Period | None = None
     """A calendar day, week, month or year as a fixed window, instead of ``window_ms``."""
-    time_zone: str | None = None
+    time_zone: str | ZoneInfo | None = None
     """The time zone of the ``period``, such as ``"Europe/Berlin"``. The default is UTC."""
     anchor_day: int | None = None
     """The ``period``'s first day: 1 to 31 of a month, or 1 (Monday) to 7 of a week; default 1."""
-    anchor_time_ms: int | None = None
-    """Instead of ``anchor_day``: a whole second at which a period begins, since the Unix epoch."""
+    anchor_time_ms: Time | None = None
+    """Instead of ``anchor_day``: a time at which a period begins. It must be a whole second."""
     soft: bool = False
     """Whether the limit only counts, and sets ``would_deny`` instead of denying a request."""
 
 
+@check_all_options
 @dataclass(frozen=True)
 class Check:
     """A check in an atomic batch. The fields are the arguments of :meth:`AsyncClient.check`."""
 
     identifier: object
     type: str | None = None
-    requests: int | None = None
-    window_ms: int | None = None
+    requests: Amount | None = None
+    window_ms: Duration | None = None
     limits: Sequence[Limit] | None = None
-    cost: float | Mapping[str, float] = 1
+    cost: RawCost = 1
 
 
-class _RetryTime:
+class _Verdict:
     __slots__ = ()
+    allowed: bool
     retry_after_ms: int | None
+
+    def __bool__(self) -> bool:
+        return self.allowed
 
     @property
     def retry_after_s(self) -> int | None:
@@ -65,7 +87,7 @@ class _RetryTime:
 
 
 @dataclass(frozen=True, slots=True)
-class LimitDecision(_RetryTime):
+class LimitDecision(_Verdict):
     """The decision for one limit of a check. See :class:`Decision`."""
 
     name: str | None
@@ -92,8 +114,8 @@ class LimitDecision(_RetryTime):
 
 
 @dataclass(frozen=True, slots=True)
-class Decision(_RetryTime):
-    """The decision for a check, or for an atomic batch of checks."""
+class Decision(_Verdict):
+    """The decision for a check, or for an atomic batch of checks. A denial is false."""
 
     allowed: bool
     remaining: int
@@ -128,6 +150,16 @@ class Decision(_RetryTime):
     """
 
 
+class ReserveResult(NamedTuple, Generic[Handle]):
+    """A decision and, if the request is allowed, its reservation. A denial is false."""
+
+    decision: Decision
+    reservation: Handle | None
+
+    def __bool__(self) -> bool:
+        return self.decision.allowed
+
+
 @dataclass(frozen=True)
 class Entry:
     """An entry of the audit log.
@@ -155,43 +187,50 @@ class Entry:
     written_by: str | None = None
     """The id of the token that wrote the entry, if the cluster requires tokens."""
 
+    @property
+    def tenant(self) -> str | None:
+        """The customer that owns the entry. It is also in ``extra_fields``."""
+        tenant = self.extra_fields.get("tenant")
+        return tenant if isinstance(tenant, str) else None
+
 
 class Exclusions(TypedDict, total=False):
     """Omits the entries that have any of these values. An entry that lacks the field is kept."""
 
-    type: str | list[str]
-    action: str | list[str]
-    user_id: str | list[str]
-    ip: str | list[str]
-    tenant: str | list[str]
-    written_by: str | list[str]
-    details: Mapping[str, str | float | bool | Sequence[str | float | bool]]
+    type: object
+    action: object
+    user_id: object
+    ip: object
+    tenant: object
+    written_by: object
+    details: Mapping[Any, object]
 
 
 class Filter(TypedDict, total=False):
     """Selects the entries of a query or an export. Strings are case-sensitive. A list contains 1 to
     100 alternatives, of which an entry must match one. None is rejected: omit the filter instead.
+    Other values, such as UUIDs, match the text that :meth:`AsyncClient.log` stores for them.
     """
 
-    start_time_ms: int
-    """Start of the time range, in milliseconds since the Unix epoch. Both ends are inclusive."""
-    end_time_ms: int
-    type: str | list[str]
-    action: str | list[str]
-    type_prefix: str | list[str]
+    start_time_ms: Time
+    """Start of the time range. Both ends are inclusive."""
+    end_time_ms: Time
+    type: object
+    action: object
+    type_prefix: object
     """The beginning of the type. With ``type``, an entry must match one of the two."""
-    action_prefix: str | list[str]
+    action_prefix: object
     """The beginning of the action. With ``action``, an entry must match one of the two."""
-    user_id: str | list[str]
-    ip: str | list[str]
-    tenant: str | list[str]
-    written_by: str | list[str]
+    user_id: object
+    ip: object
+    tenant: object
+    written_by: object
     """The id of the token that wrote the entry."""
-    contains: str
+    contains: object
     """A substring of any string or number in the entry: 1 to 512 bytes."""
     ignore_case: bool
     """Whether ``contains`` ignores case."""
-    details: Mapping[str, str | float | bool | Sequence[str | float | bool]]
+    details: Mapping[Any, object]
     """Required values, keyed by their path in ``details``, such as ``{"order.id": 17}``."""
     exclude: Exclusions
     order: Literal["desc", "asc"]

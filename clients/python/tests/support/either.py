@@ -74,8 +74,10 @@ class BlockingClient(Blocking):
         return self._reserved(self._asynchronous.reserve_all(*args, **kwargs))
 
     def _reserved(self, call: Coroutine[Any, Any, Any]) -> Any:
-        decision, reservation = self._wait(call)
-        return decision, None if reservation is None else BlockingReservation(self, reservation)
+        result = self._wait(call)
+        if result.reservation is None:
+            return result
+        return result._replace(reservation=BlockingReservation(self, result.reservation))
 
     def reservation(self, id: str) -> BlockingReservation:
         return BlockingReservation(self, self._asynchronous.reservation(id))

@@ -1,0 +1,189 @@
+"""Tests that a mistake in a recorded cost does not make the work free."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from conftest import Connect, Nodes
+from support.fake import ReceivedRequest, Reply, grant, list_items
+from tallykeep import AsyncClient, _reports
+from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.wait import wait_for
+from test_billing import list_charges, metered_limit, put_policy, serve
+from test_cluster import unique_name
+from test_fallback import FAULTS
+from test_reservations import list_settled
+
+REJECTION = {"status": 400, "code": "unknown_limit", "detail": "not reserved"}
+
+
+@pytest.fixture(autouse=True)
+def fast_resend(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_reports, "RESEND_PAUSE_S", 0.01)
+
+
+def list_bills(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [line for line in caplog.messages if "did not bill" in line]
+
+
+def reject_typo(reply: Reply, request: ReceivedRequest) -> None:
+    """Rejects a request whose only item names the limit `typo`, and accepts all others."""
+    if b"typo" in request.body:
+        return reply.json(200, {"results": [{**REJECTION, "unknownLimits": ["typo"]}]})
+    return grant(reply, request)
+
+
+def test_block_bills_the_valid_part_of_a_rejected_cost_or_else_the_reserved_cost(
+    connect: Connect, cluster: InstalledCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    limits = [metered_limit("input", 9000), metered_limit("output", 9000)]
+    put_policy(cluster, type := unique_name(), {"limits": limits})
+    url = cluster.create_token("check", "billing", options=["--connection-string"])
+    client = connect(url, timeout_s=60)
+    output, both = {"output": 1000}, {"input": 200, "output": 300}
+    # The reserved and the recorded cost, how the block runs, the bill, and a part of the log.
+    cases: list[tuple[Any, Any, str, Any, str]] = [
+        (output, both, "succeeds", {"output": 300}, 'billed {"output":300}, and'),
+        (output, both, "fails", {"output": 300}, 'billed {"output":300}; did not bill the re'),
+        (output, both, "is queued", {"output": 300}, 'recorded cost {"input":200}: tallykeep'),
+        (output, {"typo": 5}, "succeeds", output, "billed the reserved cost;"),
+        (output, {"typo": 5}, "fails", {}, "billed nothing, because the work failed;"),
+        (both, 7, "succeeds", both, "billed the reserved cost; did not bill the recorded cost 7"),
+    ]
+    for reserved, recorded, how, bill, text in cases:
+        caplog.clear()
+        _, reservation = client.reserve(name := unique_name(), type, cost=reserved)
+        if how == "is queued":
+            reservation = client.reservation(reservation.id)
+        with suppress(ZeroDivisionError), reservation:
+            reservation.record(recorded)
+            if how == "fails":
+                raise ZeroDivisionError
+        periods = client.query_usage(name, type)["periods"]
+        assert {one["limit"]: one["total"] for one in periods if one["total"]} == bill
+        (line,) = caplog.messages
+        assert text in line
+        assert (name in line and type in line) or how == "is queued"
+
+
+def test_block_commits_without_a_cost_if_the_node_does_not_name_the_unknown_limits(
+    connect: Connect, nodes: Nodes
+) -> None:
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        is_wrong = b"typo" in request.body
+        reply.json(200, {"results": [REJECTION]}) if is_wrong else grant(reply, request)
+
+    (node,) = nodes(respond)
+    _, reservation = connect([node.endpoint], timeout_s=60).reserve("a", "llm")
+    with pytest.raises(ZeroDivisionError), reservation:  # noqa: PT012
+        reservation.record({"tokens": 1, "typo": 1})
+        raise ZeroDivisionError
+    second = {"reservation": "a", "action": "commit", "failed": True}
+    assert list_items(node, "settlements")[1:] == [second]
+
+
+@pytest.mark.parametrize("failing", ["first", "second"])
+def test_commit_without_the_rejected_part_survives_an_outage(
+    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture, failing: str
+) -> None:
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        is_rejected = failing == "second" and b"typo" in request.body
+        (reject_typo if is_rejected else FAULTS["disk"])(reply, request)
+
+    (node,) = nodes(grant)
+    _, reservation = connect([node.endpoint], timeout_s=60).reserve("a", "llm")
+    node.handler = respond
+    with reservation:
+        reservation.record({"tokens": 3, "typo": 1})
+    assert list_bills(caplog) == []
+    node.handler = reject_typo
+    (line,) = wait_for("the bill is logged", lambda: list_bills(caplog))
+    assert 'billed {"tokens":3}' in line
+    assert list_settled(node)[-1] == ("a", "commit", {"tokens": 3})
+
+
+def test_failure_of_the_second_commit_is_logged_with_the_rejected_part(
+    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    (node,) = nodes(grant)
+    _, reservation = connect([node.endpoint], timeout_s=60).reserve("a", "llm")
+    node.handler = lambda reply, _: reply.json(
+        200, {"results": [{**REJECTION, "unknownLimits": ["typo"]}]}
+    )
+    with reservation:
+        reservation.record({"tokens": 3, "typo": 1})
+    line, item = caplog.messages
+    assert line.startswith("could not settle")
+    assert '{"typo":1}' in line
+    assert (json.loads(item)["cost"], len(list_settled(node))) == ({"tokens": 3}, 2)
+
+
+@pytest.mark.parametrize("end", ["close", "cancel"])
+def test_block_that_is_closed_or_cancelled_commits_without_the_rejected_part(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture, end: str
+) -> None:
+    cancelled = threading.Event()
+
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        if end == "cancel" and b"typo" in request.body:
+            cancelled.wait(60)
+        reject_typo(reply, request)
+
+    (node,) = nodes(respond)
+
+    async def run() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            _, reservation = await client.reserve("a", "llm")
+            assert reservation is not None
+            await reservation.__aenter__()
+            reservation.record({"tokens": 3, "typo": 1})
+            if end == "cancel":
+                leaving = asyncio.create_task(reservation.__aexit__(asyncio.CancelledError))
+                await asyncio.sleep(0)
+                leaving.cancel()
+                cancelled.set()
+
+    asyncio.run(run())
+    second = {"reservation": "a", "action": "commit", "cost": {"tokens": 3}, "failed": True}
+    assert list_items(node, "settlements")[1:] == [second]
+    assert len(list_bills(caplog)) == 1
+
+
+@pytest.mark.parametrize(
+    ("is_cached", "reserved", "recorded", "charged", "text"),
+    [
+        (True, {"a": 9}, {"a": 3, "typo": 1}, {"a": 3}, '{"typo":1}'),
+        (True, {"a": 9}, {"typo": 1}, {"a": 9}, "billed the reserved cost"),
+        (True, {"a": 9, "b": 2}, 7, {"a": 9, "b": 2}, "recorded cost 7"),
+        (False, {"a": 9}, {"a": 3, "typo": 1}, {"a": 3}, "not {'typo': 1}"),
+        (False, 9, {"typo": 1}, 9, "the reserved cost 9 instead"),
+    ],
+)
+def test_block_that_the_fallback_allowed_is_charged_despite_a_wrong_cost(
+    connect: Connect,
+    nodes: Nodes,
+    caplog: pytest.LogCaptureFixture,
+    is_cached: bool,
+    reserved: Any,
+    recorded: Any,
+    charged: Any,
+    text: str,
+) -> None:
+    (node,) = nodes(serve)
+    client = connect([node.endpoint], fallback="allow", timeout_s=60)
+    if is_cached:
+        client.check("x", "pro")
+    node.handler = FAULTS["disk"]
+    _, reservation = client.reserve("x", "pro", cost=reserved)
+    with reservation:
+        reservation.record(recorded)
+    node.handler = reject_typo
+    wait_for("the charge", lambda: list_charges(node)[-1]["cost"] == charged)
+    assert list_charges(node)[-1].keys() == {"type", "identifier", "cost", "time"}
+    assert sum(text in line for line in caplog.messages) == 1
