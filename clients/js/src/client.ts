@@ -6,8 +6,10 @@ import type { AuditExport, AuditPage, AuditQuery, ExportQuery, FeedPage, FeedQue
 import { exportEntries, readPage } from "./audit/reader.js";
 import type { WaitUntil } from "./env.js";
 import { expectField } from "./error.js";
+import { ACCOUNT_FIELDS, GRANT_QUERY_FIELDS, USAGE_QUERY_FIELDS } from "./limits/billing.js";
+import { parseAccount, parseGrant, parseQuery, parseTermsChange } from "./limits/billing.js";
 import type { Check, Cost, Limits, RateLimitResult } from "./limits/check.js";
-import { buildCheck, normalizeIdentifier, parseResult, validateCost } from "./limits/check.js";
+import { buildCheck, parseResult, validateCost } from "./limits/check.js";
 import { DEFAULT_TTL_MS } from "./limits/fallback.js";
 import { type DecisionBody, getRouteLimiter, type Limiter, type Resolve } from "./limits/limiter.js";
 import { Reservation, type ReservationResult, TTL_MS_MAX } from "./limits/reservation.js";
@@ -19,12 +21,12 @@ import { Batcher } from "./transport/batcher.js";
 import { type BindingRoute, Cluster } from "./transport/cluster.js";
 import {
   rejectAbsentValues,
-  rejectNonFiniteNumbers,
   rejectUnknownOptions,
   validateChoice,
   validateInteger,
   validateName,
 } from "./util/validate.js";
+import { type Id, parseTime, type Time } from "./util/values.js";
 
 /** Whose count a call refers to. */
 export interface Subject {
@@ -32,7 +34,7 @@ export interface Subject {
    * The user, address or key. It may be untrusted input: one that is not a valid name (over 512 bytes, or with control
    * characters) is counted under a name derived from it, and an empty one as `-`.
    */
-  identifier: string;
+  identifier: Id;
   /** A name that you choose. Calls with the same type and identifier share their counts. It is optional with `limits`. */
   type?: string | undefined;
 }
@@ -48,7 +50,7 @@ export interface RateLimitCheck extends Subject {
    * The number of requests to count, 1 by default, or a number for each limit name, such as `{ tokens: 1800 }`. Limits
    * that the object omits count 1, unless they are metered: those are skipped. A cost of 0 only tests whether a request
    * would be allowed. The cost may be untrusted input: a fraction is rounded up, and a check is denied if its cost is
-   * negative, not a number, over the limit, or names an unknown limit.
+   * negative, not a number, over the limit, or names an unknown limit. The client then logs why, at most every 10 s.
    */
   cost?: Cost | undefined;
 }
@@ -77,8 +79,8 @@ export interface ReserveOptions extends DecisionOptions {
 }
 
 export interface TimeOption {
-  /** A time up to 35 days back, in milliseconds since the Unix epoch. Only metered limits change, in that period. */
-  time?: number | undefined;
+  /** A time up to 35 days back. Only metered limits change, in that period. */
+  time?: Time | undefined;
 }
 
 /** Maximum number of checks in an atomic batch. */
@@ -86,6 +88,9 @@ const CHECKS_MAX = 16;
 const CHECK_FIELDS = ["identifier", "type", "limits", "cost"];
 const DECISION_FIELDS = ["waitMs", "signal", "idempotencyKey", "ctx"];
 const RESERVE_FIELDS = [...DECISION_FIELDS, "ttlMs", "onExpiry"];
+const SINGLE_DECISION_FIELDS = [...CHECK_FIELDS, ...DECISION_FIELDS];
+const SINGLE_RESERVE_FIELDS = [...CHECK_FIELDS, ...RESERVE_FIELDS];
+const CHARGE_FIELDS = [...CHECK_FIELDS, "time", "idempotencyKey"];
 
 const limiters = new WeakMap<Client, Limiter>();
 
@@ -103,10 +108,10 @@ export function getLimiter(client: Client): Limiter {
  * A client of a tallykeep cluster. Create it once: it keeps the connections, the state of the nodes, and the counters
  * of the `fallback`. Concurrent calls are sent in batches.
  *
- * All calls throw a `TypeError` for an invalid argument, and a `TallykeepError` if the cluster rejects the call or, as
- * with an invalid token or an untrusted certificate, the client is misconfigured. During an outage, the `fallback`
- * option decides checks and reservations. All other calls throw then, although they may have been applied: retry them
- * with an `idempotencyKey`.
+ * All calls throw a `TypeError` for an invalid argument or an unknown option, and a `TallykeepError` if the cluster
+ * rejects the call or, as with an invalid token or an untrusted certificate, the client is misconfigured. During an
+ * outage, the `fallback` option decides checks and reservations. All other calls throw then, although they may have
+ * been applied: retry them with an `idempotencyKey`.
  */
 export class Client {
   readonly #limiter: Limiter;
@@ -134,7 +139,7 @@ export class Client {
    */
   check(options: RateLimitCheck & DecisionOptions): Promise<RateLimitResult> {
     try {
-      return this.#decide(parseCheck(options, DECISION_FIELDS), options);
+      return this.#decide(parseCheck(options, SINGLE_DECISION_FIELDS), options);
     } catch (error) {
       // This method is not async, because that would allocate a second promise for each check.
       return Promise.reject(error);
@@ -148,7 +153,7 @@ export class Client {
 
   /** Like {@link check}, but `cost` is an estimate. Commit the real cost with the result's `reservation`. */
   async reserve(options: RateLimitCheck & ReserveOptions): Promise<ReservationResult> {
-    const check = parseCheck(options, RESERVE_FIELDS);
+    const check = parseCheck(options, SINGLE_RESERVE_FIELDS);
     return await this.#reserve(check, [check], options);
   }
 
@@ -159,9 +164,10 @@ export class Client {
   }
 
   /** Returns a handle for a reservation, such as a queued job's. Call `run` on a new handle for each attempt. */
-  reservation(id: string, { ctx }: ContextOption = {}): Reservation {
+  reservation(id: string, options: ContextOption = {}): Reservation {
+    rejectUnknownOptions(options, ["ctx"]);
     validateName("id", id);
-    return new Reservation(this.#limiter, id, [], ctx);
+    return new Reservation(this.#limiter, id, [], options.ctx);
   }
 
   /**
@@ -169,11 +175,13 @@ export class Client {
    * afterwards. A cost that is negative or not a number is an invalid argument.
    */
   async charge(options: RateLimitCheck & TimeOption & KeyOption): Promise<RateLimitResult> {
-    const check = parseCheck(options, ["time", "idempotencyKey"]);
-    const { cost, time, idempotencyKey } = options;
+    rejectUnknownOptions(options, CHARGE_FIELDS);
+    // A charge is never denied, so an invalid cost is an error.
+    const check = parseCheck({ ...options, cost: undefined }, CHARGE_FIELDS);
+    const { cost, idempotencyKey } = options;
+    const time = options.time === undefined ? undefined : parseTime("time", options.time);
     // The cluster would ignore the time, like any unknown field of a request with its own limits.
     if (time !== undefined && check.config) throw new TypeError("a charge with a time must not have limits");
-    if (time !== undefined) validateInteger("time", time, 0);
     const json = JSON.stringify({ ...check, cost: validateCost("cost", cost), time });
     return parseResult("charge", await this.#limiter.charges.call(json, idempotencyKey));
   }
@@ -184,9 +192,8 @@ export class Client {
    */
   async refund(options: Subject & { amount: Cost } & TimeOption & KeyOption): Promise<RefundResult> {
     rejectUnknownOptions(options, ["identifier", "type", "amount", "time", "idempotencyKey"]);
-    const { amount, time } = options;
-    if (time !== undefined) validateInteger("time", time, 0);
-    const body = { ...parseAccount(options), amount: validateCost("amount", amount), time };
+    const time = options.time === undefined ? undefined : parseTime("time", options.time);
+    const body = { ...parseAccount(options), amount: validateCost("amount", options.amount), time };
     return expectField("refund", await this.#limiter.route.post("/refund", body, options.idempotencyKey), "refunded");
   }
 
@@ -201,41 +208,41 @@ export class Client {
 
   /** Returns one page of metered usage. The token needs the scope `read` or `billing`. */
   async queryUsage(query: UsageQuery = {}): Promise<UsagePage> {
-    return expectField("usage query", await this.#limiter.route.read("/usage", parseQuery(query)), "periods");
+    const reply = await this.#limiter.route.read("/usage", parseQuery(query, USAGE_QUERY_FIELDS));
+    return expectField("usage query", reply, "periods");
   }
 
   /** Grants credits. Repeating a grant changes nothing. The token needs the scope `billing`. */
   async grant(grant: Account & NewGrant): Promise<Grant> {
-    rejectNonFiniteNumbers(grant);
-    return expectField("grant", await this.#limiter.route.post("/grants", { ...grant, ...parseAccount(grant) }), "id");
+    const body = parseGrant(grant, ["limit", "expiresTime"]);
+    return expectField("grant", await this.#limiter.route.post("/grants", body), "id");
   }
 
   /** Lowers a grant to `amount`, 0 by default. It can be repeated. The token needs the scope `billing`. */
-  async revokeGrant(grant: Account & { id: string; amount?: number }): Promise<Grant> {
-    const body = { ...grant, ...parseAccount(grant) };
+  async revokeGrant(grant: Account & { id: Id; amount?: number }): Promise<Grant> {
+    const body = parseGrant(grant);
     rejectAbsentValues(body);
     return expectField("revocation", await this.#limiter.route.post("/grants/revoke", body), "id");
   }
 
   /** Returns one page of the credits of one or all customers. The token needs the scope `read` or `billing`. */
   async listGrants(query: GrantQuery = {}): Promise<Grants> {
-    return expectField("grant query", await this.#limiter.route.read("/grants", parseQuery(query)), "grants");
+    const reply = await this.#limiter.route.read("/grants", parseQuery(query, GRANT_QUERY_FIELDS));
+    return expectField("grant query", reply, "grants");
   }
 
   /** Returns the terms of an identifier. The token needs the scope `read` or `billing`. */
   async getTerms(account: Account): Promise<Terms> {
+    rejectUnknownOptions(account, ACCOUNT_FIELDS);
     return expectField("query of terms", await this.#limiter.route.read("/terms", parseAccount(account)), "limits");
   }
 
   /**
    * Changes terms atomically, and returns all of them. The token needs the scope `billing`, or `admin` for overrides and
-   * blocks under a policy without a metered limit.
+   * blocks of a type without a metered limit.
    */
   async changeTerms(change: Account & TermsChange & KeyOption): Promise<Terms> {
-    const body = { ...change, ...parseAccount(change), idempotencyKey: undefined };
-    rejectAbsentValues(body, ["idempotencyKey", "confirm"]);
-    rejectNonFiniteNumbers(body);
-    const reply = await this.#limiter.route.post("/terms", body, change.idempotencyKey);
+    const reply = await this.#limiter.route.post("/terms", parseTermsChange(change), change.idempotencyKey);
     return expectField("change of terms", reply, "limits");
   }
 
@@ -252,10 +259,11 @@ export class Client {
    * timeout. Never rejects. During an outage, the entry is resent for up to five minutes, and is then written to the
    * console. A Worker resends it only with `ctx`, for up to 25 s.
    *
-   * @throws {TypeError} synchronously, if the entry lacks `type` or `action`.
+   * @throws {TypeError} synchronously, if the entry lacks `type` or `action`, or an option is unknown.
    */
-  logInBackground(entry: AuditEntry, { ctx }: ContextOption = {}): Promise<AuditResult> {
-    return this.#log.add(entry, ctx);
+  logInBackground(entry: AuditEntry, options: ContextOption = {}): Promise<AuditResult> {
+    rejectUnknownOptions(options, ["ctx"]);
+    return this.#log.add(entry, options.ctx);
   }
 
   /** Returns one page of the audit entries that match the query. The token needs the scope `read`. */
@@ -334,33 +342,19 @@ export class Client {
   }
 }
 
-/** @param fields The other fields that the argument may have. A misspelled `limits` or `cost` would change the count. */
-function parseCheck(check: RateLimitCheck & KeyOption, fields?: readonly string[]): Check {
-  rejectUnknownOptions(check, CHECK_FIELDS, fields);
+/** @param known The fields that the argument may have. A misspelled `limits` or `cost` would change the count. */
+function parseCheck(check: RateLimitCheck, known: readonly string[]): Check {
+  rejectUnknownOptions(check, known);
   const { identifier, type, limits, cost } = check;
   if (type === undefined && limits === undefined) throw new TypeError("a check needs a type, or limits");
   return buildCheck(identifier, type, limits, cost);
 }
 
 function parseChecks(options: { checks: readonly RateLimitCheck[] }, fields: readonly string[]): Check[] {
-  rejectUnknownOptions(options, ["checks"], fields);
+  rejectUnknownOptions(options, ["checks", ...fields]);
   const { checks } = options;
   if (!Array.isArray(checks) || checks.length === 0 || checks.length > CHECKS_MAX) {
     throw new TypeError(`checks must be an array of 1 to ${CHECKS_MAX} checks`);
   }
-  return checks.map((check) => parseCheck(check));
-}
-
-/** @throws {TypeError} for an empty identifier, which would otherwise address the wallet of all anonymous requests. */
-function parseAccount({ identifier, type }: Subject): Subject {
-  if ((identifier ?? "") === "") throw new TypeError("identifier must not be empty");
-  if (type !== undefined) validateName("type", type);
-  return { type, identifier: normalizeIdentifier(identifier) };
-}
-
-/** @throws {TypeError} for a filter that is present but has no value, which must not select all customers. */
-function parseQuery(query: UsageQuery): object {
-  const account = "identifier" in query && parseAccount(query as Subject);
-  rejectAbsentValues(query, ["limit", "cursor"]);
-  return { ...query, ...account };
+  return checks.map((check) => parseCheck(check, CHECK_FIELDS));
 }

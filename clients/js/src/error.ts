@@ -16,7 +16,10 @@ const UNAPPLIED_CODES = [
 ];
 
 /** The constructor options of {@link TallykeepError}. */
-type ErrorDetails = Partial<Pick<TallykeepError, "status" | "code">> & { retryable: boolean; cause?: unknown };
+type ErrorDetails = Partial<Pick<TallykeepError, "status" | "code" | "unknownLimits">> & {
+  retryable: boolean;
+  cause?: unknown;
+};
 
 /**
  * A failed call: no node responded in time, the response was a 5xx, or the token exceeded its rate limit on every node.
@@ -42,8 +45,10 @@ export class TallykeepError extends Error {
   readonly overloaded: boolean;
   /** Whether the error came from the cluster rather than from this client. */
   readonly remote: boolean;
+  /** For a commit's `unknown_limit`: the names in the cost that were not reserved. Nodes before 0.5.0 omit them. */
+  declare readonly unknownLimits?: readonly string[] | undefined;
 
-  constructor(message: string, { status, code, retryable, cause }: ErrorDetails) {
+  constructor(message: string, { status, code, unknownLimits, retryable, cause }: ErrorDetails) {
     super(message, cause === undefined ? undefined : { cause });
     this.name = "TallykeepError";
     this.status = status;
@@ -51,6 +56,7 @@ export class TallykeepError extends Error {
     this.retryable = retryable;
     this.overloaded = code === "overloaded";
     this.remote = status !== undefined;
+    if (Array.isArray(unknownLimits)) this.unknownLimits = unknownLimits;
   }
 }
 
@@ -148,8 +154,15 @@ export function expectField<Body>(operation: string, reply: Reply, field: string
 
 /** Creates the error for a reply that does not contain the expected result. */
 export function replyError(operation: string, { status, body }: Reply): TallykeepError {
-  const { code, detail, error } = Object(body) as { code?: string; detail?: string; error?: string };
-  const summary = `${status} ${detail ?? error ?? (typeof body === "string" ? body.slice(0, 200) : "")}`.trimEnd();
+  const { code, detail, error, unknownLimits } = Object(body) as ErrorDetails & { detail?: string; error?: string };
+  // The request's field `config` is the option `limits`.
+  const renamed = detail?.replace?.(/^(checks\[\d+\](?:\.|: ))?config\b/, "$1limits");
+  const summary = `${status} ${renamed ?? error ?? (typeof body === "string" ? body.slice(0, 200) : "")}`.trimEnd();
   const hint = code === undefined ? "; is the endpoint a tallykeep node?" : "";
-  return new TallykeepError(`the ${operation} failed: ${summary}${hint}`, { status, code, retryable: false });
+  return new TallykeepError(`the ${operation} failed: ${summary}${hint}`, {
+    status,
+    code,
+    unknownLimits,
+    retryable: false,
+  });
 }

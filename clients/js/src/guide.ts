@@ -3,9 +3,10 @@
 import { type AuditEntry, type AuditResult, getLog } from "./audit/log.js";
 import { ObjectNamespace } from "./durable-objects/namespace.js";
 import { type AuditLoggerEnv, postToObject, type RateLimiterEnv, requireNamespace, type WaitUntil } from "./env.js";
-import { buildCheck, type GuideResult, type Limits, type RateLimitResult } from "./limits/check.js";
+import { buildCheck, type GuideResult, type Limits, omitUnknownFields, type RateLimitResult } from "./limits/check.js";
 import { Fallback } from "./limits/fallback.js";
 import { getRouteLimiter, PendingDecision } from "./limits/limiter.js";
+import type { Id } from "./util/values.js";
 
 /** The fallbacks of namespaces that this package did not create, such as Cloudflare's own. */
 const fallbacks = new WeakMap<object, Fallback>();
@@ -13,19 +14,20 @@ const fallbacks = new WeakMap<object, Fallback>();
 /**
  * Counts a request of `identifier` against the limit of this `type` (guide, "Rate Limiter" and "Naming Strategies").
  * It is `client.check({ identifier, type, limits: config })` with the guide's result, including the fallback.
+ * Like the guide, it ignores unknown fields of `config`.
  *
  * @throws {TypeError} if `env` lacks `RATE_LIMITER`, and otherwise in the same cases as `client.check`.
  */
 export function checkRateLimit(
   env: RateLimiterEnv,
-  identifier: string,
+  identifier: Id,
   type: string,
   config: Limits,
 ): Promise<GuideResult> {
   return new Promise((settle, reject) => {
     const resolve = (result: RateLimitResult) => settle(toGuideResult(result));
     const namespace = requireNamespace(env, "RATE_LIMITER");
-    const check = buildCheck(identifier, type ?? "", config);
+    const check = buildCheck(identifier, type ?? "", config === undefined ? config : omitUnknownFields(config));
     const route = ObjectNamespace.getRoute(namespace);
     if (route !== undefined) return getRouteLimiter(route).decide(check, {}, resolve, reject);
     // The failure of one Cloudflare object implies nothing about other objects, so it does not start an outage.

@@ -4,6 +4,7 @@ export { Client } from "./client.js";
 export type { ContextOption, DecisionOptions, KeyOption, RateLimitCheck, ReserveOptions } from "./client.js";
 export type { Subject, TimeOption } from "./client.js";
 export type { ClientOptions } from "./options.js";
+export type { Id, Time } from "./util/values.js";
 export { ReservationError, TallykeepError } from "./error.js";
 export type { Cost, Limits, RateLimitConfig } from "./limits/check.js";
 export type { DenialReason, GuideResult, LimitResult, RateLimitResult } from "./limits/check.js";

@@ -50,7 +50,7 @@ export type Settings = Readonly<ReturnType<typeof parseOptions>>;
 
 const CONNECTION_KEYS = ["url", "endpoints", "token", "timeoutMs", "fetch"];
 const LIMIT_KEYS = ["fallback", "fallbackLimit", "renewReservations"];
-const KEYS = [...CONNECTION_KEYS, ...LIMIT_KEYS, "limiterBinding", "logBinding", "scriptName"];
+export const CLIENT_KEYS = [...CONNECTION_KEYS, ...LIMIT_KEYS, "limiterBinding", "logBinding", "scriptName"];
 export const DEFAULT_TIMEOUT_MS = 5_000;
 const TIMEOUT_MS_MAX = 600_000;
 
@@ -59,7 +59,7 @@ const TIMEOUT_MS_MAX = 600_000;
  * @throws {TypeError} that names the invalid option and its valid values.
  */
 export function parseOptions(options: ClientOptions) {
-  rejectUnknownOptions(options, KEYS);
+  rejectUnknownOptions(options, CLIENT_KEYS);
   const connection = selectConnection(options);
   const { token = connection.token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;
   const {
@@ -84,7 +84,7 @@ export function parseOptions(options: ClientOptions) {
     token,
     timeoutMs,
     fallback,
-    fallbackLimit: fallbackLimit === undefined ? undefined : validateConfig(fallbackLimit),
+    fallbackLimit: fallbackLimit === undefined ? undefined : validateConfig(fallbackLimit, "fallbackLimit"),
     renewReservations,
     limiterBinding,
     logBinding,

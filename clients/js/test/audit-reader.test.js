@@ -30,7 +30,7 @@ test("a value from an unset variable neither widens a call nor is ignored", asyn
     for (const call of calls) await assert.rejects(call, { name: "TypeError", message: /must not be/ }, String(call));
   }
   const grant = { ...account, limit: "tokens", id: "paid", amount: 1, expiresTime: Date.parse("never") };
-  await assert.rejects(client.grant(grant), /expiresTime must not be NaN/);
+  await assert.rejects(client.grant(grant), /expiresTime must be a valid Date/);
 });
 
 test("audit queries and exports return only the entries that match every filter", async (t) => {

@@ -302,19 +302,14 @@ test("during an outage, a flood of identifiers uses bounded memory, and existing
   );
 });
 
-test("a denial for an unknown limit logs a throttled warning", async (t) => {
+test("a client that denies checks because it lacks their policy names fallbackLimit in its warning", async (t) => {
   const lines = captureErrors(t);
-  const advance = stopClock(t);
-  const node = await startFakeNode(t, (_, response) => problem(response, 400, "unknown_limit"));
-  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
-  for (const limits of [undefined, LIMIT]) {
-    advance(20_000);
-    assert.equal(
-      await countAllowed(2, () => client.check({ identifier: "a", type: "t", limits, cost: { old: 1 } })),
-      0,
-    );
-  }
-  assert.match(lines().join("\n"), /^.*unknown limit: .*detail of unknown_limit\n.*unknown limit: .*"old".*$/);
+  const client = new Client({ endpoints: [await deadEndpoint()] });
+  const listWarnings = () => lines().filter((line) => line.includes("fallbackLimit"));
+  await client.check({ identifier: "a", type: "own", limits: { requests: 1, windowMs: 1_000 } });
+  assert.deepEqual(listWarnings(), []);
+  for (const identifier of ["a", "b"]) assert.equal((await client.check({ identifier, type: "api" })).reason, "outage");
+  assert.match(listWarnings().join("\n"), /^.* the policy of type "api".*$/);
 });
 
 test("a check is denied if its cost names an unknown limit", async (t) => {
@@ -491,5 +486,5 @@ test("a feature that awaits an upgrade fails without a retry or an outage", asyn
 test("a cap in a check's own limit is rejected rather than ignored", async () => {
   const client = new Client({ endpoints: [await deadEndpoint()] });
   const limits = { ...LIMIT, soft: true, overage: 5 };
-  await assert.rejects(client.check({ identifier: "a", type: "api", limits }), /TypeError: limit.overage/);
+  await assert.rejects(client.check({ identifier: "a", type: "api", limits }), /TypeError: unknown field overage/);
 });

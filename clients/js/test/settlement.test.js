@@ -145,18 +145,41 @@ test("reservation.run keeps its result, and reports every rejected commit with i
   let rejection;
   const { client } = await setUp(t, (kind, response) => kind === "settlements" && problem(response, ...rejection));
   const check = { ...CHECK, cost: { tokens: 9 } };
-  for (const [status, code, mayBeBilled] of [
-    [400, "unknown_limit", false],
-    [404, "unknown_reservation", true],
+  const unbilled = { cost: 7, reason: "the commit failed: 400 detail of unknown_limit" };
+  for (const [status, code, mayBeBilled, commit] of [
+    [400, "unknown_limit", false, { ...commitOf(), unbilled }],
+    [404, "unknown_reservation", true, commitOf(7)],
   ]) {
     rejection = [status, code];
     const { reservation } = await client.reserve(check);
     reservation.record(7);
     assert.equal(await reservation.run(() => "served"), "served");
     const reason = `the commit failed: ${status} detail of ${code}`;
-    assert.deepEqual(listReports().at(-1), { ...commitOf(7), reserved: [check], reason, mayBeBilled });
+    assert.deepEqual(listReports().at(-1), { ...commit, reserved: [check], reason, mayBeBilled });
   }
   assert.equal(listReports().length, 2);
+});
+
+test("a scope commits without a cost if the node names no rejected limit, also through an outage", async (t) => {
+  const lines = captureErrors(t);
+  const down = [503, "no_leader", { "Retry-After": "600" }];
+  const failures = [down, [400, "unknown_limit"], down];
+  const { client, listSettlements } = await setUp(t, (kind, response) => {
+    if (kind !== "settlements") return;
+    assert.doesNotMatch(lines().join(), /Billed/);
+    if (failures.length > 0) problem(response, ...failures.shift());
+  });
+  const { reservation } = await client.reserve({ ...CHECK, cost: { tokens: 9 } });
+  const cost = { tokens: 2, typo: 1 };
+  await reservation.run(async () => {
+    reservation.record(cost);
+    await client.close();
+  });
+  assert.deepEqual(listSettlements(), [cost, cost, undefined, undefined].map(failedCommitOf));
+  assert.match(
+    lines().at(-1),
+    /Billed: nothing.* Not billed: {"tokens":2,"typo":1}.*"model".*detail of unknown_limit$/,
+  );
 });
 
 test("a handle from the id local can neither commit nor run", async (t) => {

@@ -6,6 +6,7 @@
 import { isLongerThan, toHex, toUtf8 } from "../util/bytes.js";
 import { truncateWithDigest, normalizeName } from "../util/name.js";
 import { sha256 } from "../util/sha256.js";
+import { spellDistinctId } from "../util/values.js";
 
 /** Maximum size of an entry's JSON. The log rejects bodies larger than 2^20 bytes. */
 const ENTRY_BYTES_MAX = 1_000_000;
@@ -15,6 +16,8 @@ const TRUNCATE_BYTES_MIN = 1_024;
 const DEPTH_MAX = 100;
 /** JSON pointers of the fields that the log normalizes as names. */
 const NAME_FIELDS = ["/type", "/action", "/userId", "/ip"];
+/** The fields that hold ids. */
+const ID_FIELDS = ["userId", "tenant", "ip"];
 
 type Fields = Record<string, unknown>;
 
@@ -33,13 +36,30 @@ interface Alteration {
  * are truncated.
  */
 export function serializeEntry(entry: object): string {
+  const spelled = spellIds(entry as Fields);
   let json: string;
   try {
-    json = JSON.stringify(entry);
+    json = JSON.stringify(spelled);
   } catch {
-    json = JSON.stringify(toSerializable(entry, []));
+    json = JSON.stringify(toSerializable(spelled, []));
   }
   return isLongerThan(json, ENTRY_BYTES_MAX) ? truncateEntry(JSON.parse(json) as Fields) : json;
+}
+
+/** Spells the ids of an entry as checks and filters do. A value without such a spelling is logged as its JSON. */
+function spellIds(entry: Fields): Fields {
+  let spelled = entry;
+  try {
+    // A copy would lack the method, and could reveal the fields that it hides.
+    if (typeof entry.toJSON === "function") return entry;
+    for (const name of ID_FIELDS) {
+      const text = spellDistinctId(entry[name]);
+      if (text !== undefined && text !== entry[name]) spelled = { ...spelled, [name]: text };
+    }
+  } catch {
+    // A getter has thrown, which `toSerializable` records in the entry.
+  }
+  return spelled;
 }
 
 /** Returns a deep copy in which strings replace cycles, big integers and values whose getters throw. */

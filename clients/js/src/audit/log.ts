@@ -9,6 +9,7 @@ import { DEFAULT_TIMEOUT_MS } from "../options.js";
 import { IS_WORKERS } from "../util/platform.js";
 import { Outbox, RESEND_MS } from "../transport/outbox.js";
 import { BATCHES, Queue, tooManyCalls } from "../transport/queue.js";
+import type { Id } from "../util/values.js";
 
 /**
  * An audit entry, as in the Durable Objects guide. The log also stores and returns additional fields. Any field may
@@ -19,10 +20,10 @@ export interface AuditEntry {
   type: string;
   /** What was done. Must not be empty. */
   action: string;
-  userId?: string | undefined;
-  ip?: string | undefined;
+  userId?: Id | null | undefined;
+  ip?: Id | null | undefined;
   /** The customer that the entry belongs to: 1 to 512 bytes without control characters. */
-  tenant?: string | undefined;
+  tenant?: Id | null | undefined;
   details?: object | undefined;
   [field: string]: unknown;
 }

@@ -5,10 +5,19 @@ import type { BindingRoute } from "../transport/cluster.js";
 import { replyError, parseReply } from "../error.js";
 import { parseExactly } from "./exact-json.js";
 import { normalizeName } from "../util/name.js";
-import { rejectAbsentValues } from "../util/validate.js";
+import { isRecord, rejectAbsentValues, rejectUnknownFields, rejectUnknownOptions } from "../util/validate.js";
+import { convertTimes, type Id, parseId, type Time } from "../util/values.js";
 
-/** The fields of a query that do not select entries. */
-const OPTIONS = ["order", "limit", "cursor", "waitMs", "format", "archive"];
+/** The filters that match a field exactly. `exclude` has only these and `details`. */
+const EXACT_FILTERS = ["type", "action", "userId", "ip", "tenant", "writtenBy"];
+const TEXT_FILTERS = [...EXACT_FILTERS, "typePrefix", "actionPrefix", "contains"];
+const FILTERS = ["startTime", "endTime", ...TEXT_FILTERS, "ignoreCase", "details", "exclude"];
+/** The fields of each kind of request that do not select entries. */
+const OPTIONS = {
+  query: ["order", "limit", "cursor"],
+  feed: ["start", "limit", "cursor", "waitMs"],
+  export: ["order", "format", "archive", "csvEscape", "csvBom"],
+};
 /** How long a node may prepare an export of the archive, in addition to the client's timeout. */
 const ARCHIVE_WAIT_MS = 60_000;
 
@@ -17,27 +26,27 @@ type AnyOf<T> = T | readonly T[];
 
 /** Selects audit entries. An entry must match all fields that are present. None may be null or undefined. */
 export interface AuditFilter {
-  /** Start of the time range, inclusive, in milliseconds since the Unix epoch. */
-  startTime?: number;
-  /** End of the time range, inclusive, in milliseconds since the Unix epoch. */
-  endTime?: number;
+  /** Start of the time range, inclusive. */
+  startTime?: Time;
+  /** End of the time range, inclusive. */
+  endTime?: Time;
   type?: AnyOf<string>;
   action?: AnyOf<string>;
   /** The beginning of the type. If `type` is present too, an entry must match one of the two. */
   typePrefix?: AnyOf<string>;
   /** The beginning of the action. If `action` is present too, an entry must match one of the two. */
   actionPrefix?: AnyOf<string>;
-  userId?: AnyOf<string>;
-  ip?: AnyOf<string>;
-  tenant?: AnyOf<string>;
+  userId?: AnyOf<Id>;
+  ip?: AnyOf<Id>;
+  tenant?: AnyOf<Id>;
   /** The id of the token that wrote the entry. */
   writtenBy?: AnyOf<string>;
   /** A substring of any string or number in the entry: 1 to 512 bytes. */
-  contains?: string;
+  contains?: Id;
   /** Whether `contains` ignores case. */
   ignoreCase?: boolean;
   /** Required values, keyed by their path in `details`, such as `{ "order.id": 17 }`. */
-  details?: Readonly<Record<string, AnyOf<string | number | boolean>>>;
+  details?: Readonly<Record<string, AnyOf<string | number | bigint | boolean | { toJSON(): unknown }>>>;
   /** Omits the entries that have any of these values. An entry that lacks the field is kept. */
   exclude?: Pick<AuditFilter, "type" | "action" | "userId" | "ip" | "tenant" | "writtenBy" | "details">;
   /** The sort order. The default, `desc`, returns the newest entries first. */
@@ -55,6 +64,9 @@ export interface AuditQuery extends AuditFilter {
 /** An entry as stored in the log. A number that JavaScript cannot represent exactly is returned as a string. */
 export interface LoggedEntry extends AuditEntry {
   id: string;
+  userId?: string | undefined;
+  ip?: string | undefined;
+  tenant?: string | undefined;
   /** When the entry was logged, on the cluster's clock, in milliseconds since the Unix epoch. */
   timestamp: number;
   /** The id of the token that wrote the entry, if the cluster requires tokens. */
@@ -82,8 +94,12 @@ export interface AuditPage extends AuditGap {
 
 /** A request for one page of the feed. */
 export interface FeedQuery extends Omit<AuditFilter, "order"> {
-  /** The cursor returned with the previous page. By default, the feed starts at the oldest entry. */
+  /** The cursor returned with the previous page. */
   cursor?: string | undefined;
+  /** Where the feed starts without a cursor: at the `oldest` entry by default. */
+  start?: "oldest" | "now" | undefined;
+  /** Maximum number of entries in the page: 1 to 10,000. */
+  limit?: number | undefined;
   /** How long to wait if there are no entries: 0 to 30,000, 0 by default. It extends the client's timeout. */
   waitMs?: number | undefined;
 }
@@ -107,18 +123,40 @@ export interface ExportQuery extends AuditFilter {
    * If a file is corrupt, the stream fails after a line that begins with `error:` and names the day.
    */
   archive?: boolean | undefined;
+  /** In CSV, a text that begins like a formula gets a leading `'`, unless this is `none`. */
+  csvEscape?: "none" | undefined;
+  /** Whether CSV begins with a byte order mark, for Excel. */
+  csvBom?: true | undefined;
 }
 
-/** @throws {TypeError} for a filter without a value, which would otherwise match every entry. */
-function validateFilter(query: AuditFilter): void {
-  rejectAbsentValues(query, OPTIONS);
-  if (query.details !== undefined) rejectAbsentValues(query.details);
-  if (query.exclude === undefined) return;
-  // A `Map` or a number, for example, has no fields to send, and so would exclude nothing.
-  if (Object.prototype.toString.call(query.exclude) !== "[object Object]") {
-    throw new TypeError('exclude takes an object: { userId: "robot" }');
+/**
+ * Converts a query to the request's fields.
+ * @throws {TypeError} for an unknown filter or one without a value, which would otherwise match every entry.
+ */
+function parseQuery(query: object, kind: keyof typeof OPTIONS): Record<string, unknown> {
+  rejectUnknownOptions(query, [...FILTERS, ...OPTIONS[kind]]);
+  rejectAbsentValues(query, OPTIONS[kind]);
+  const parsed = parseFilter(query, "");
+  if (parsed.exclude === undefined) return parsed;
+  rejectUnknownFields("exclude", parsed.exclude, [...EXACT_FILTERS, "details"]);
+  rejectAbsentValues(parsed.exclude as object);
+  return { ...parsed, exclude: parseFilter(parsed.exclude as object, "exclude.") };
+}
+
+/** Spells the values of a filter as `serializeEntry` spells those of an entry. */
+function parseFilter(filter: object, path: string): Record<string, unknown> {
+  const parsed = convertTimes(filter);
+  for (const name of TEXT_FILTERS.filter((one) => one in parsed)) {
+    const value = parsed[name];
+    const parse = (one: unknown) => parseId(path + name, one);
+    if (Array.isArray(value) && value.length === 0) throw new TypeError(`${path}${name} must not be an empty array`);
+    parsed[name] = Array.isArray(value) ? Array.from(value, parse) : parse(value);
   }
-  validateFilter(query.exclude);
+  if (parsed.details === undefined) return parsed;
+  if (!isRecord(parsed.details)) throw new TypeError(`${path}details must be an object: { "order.id": 17 }`);
+  rejectAbsentValues(parsed.details);
+  const json = JSON.stringify(parsed.details, (_, value) => (typeof value === "bigint" ? String(value) : value));
+  return { ...parsed, details: JSON.parse(json) };
 }
 
 /**
@@ -126,8 +164,8 @@ function validateFilter(query: AuditFilter): void {
  * @param waitMs How long the node may wait for entries.
  */
 export async function readPage<Page>(route: BindingRoute, kind: "query" | "feed", query: object, waitMs = 0) {
-  validateFilter(query);
-  const response = await route.cluster.send({ ...route.buildPost(`/${kind}`, JSON.stringify(query)), waitMs });
+  const body = JSON.stringify(parseQuery(query, kind));
+  const response = await route.cluster.send({ ...route.buildPost(`/${kind}`, body), waitMs });
   const reply = parseReply(response, parseExactly);
   // `count` only repeats the number of entries.
   const { count, ...page } = Object(reply.body);
@@ -135,12 +173,9 @@ export async function readPage<Page>(route: BindingRoute, kind: "query" | "feed"
   return page as Page;
 }
 
-/** @throws {TypeError} for a filter that is null, undefined or an empty array. */
+/** @throws {TypeError} for a filter that is unknown, null, undefined or an empty array. */
 export async function exportEntries(route: BindingRoute, query: ExportQuery): Promise<AuditExport> {
-  // The spread of a string would have no filter, and so export every entry.
-  if (typeof query !== "object") throw new TypeError('export takes an object: { format: "csv" }');
-  validateFilter(query);
-  const { format = "json", archive, exclude = {}, ...filter } = query;
+  const { format = "json", archive, exclude = {}, ...filter } = parseQuery(query, "export") as ExportQuery;
   const parameters = new URLSearchParams({ format });
   if (archive) parameters.set("archive", "true");
   const excluded = Object.entries(exclude).map(([name, value]) => [`exclude.${name}`, value] as const);
@@ -148,10 +183,6 @@ export async function exportEntries(route: BindingRoute, query: ExportQuery): Pr
     if (value === undefined) continue;
     const isJson = name === "details" || name === "exclude.details";
     const values = isJson ? [JSON.stringify(value)] : [value].flat();
-    // A URL cannot express these values, and omitting the filter would export every entry.
-    if (values.length === 0 || values.some((one) => one === undefined || typeof one === "object")) {
-      throw new TypeError(`${name} must be a value, or a non-empty array of values`);
-    }
     // A URL cannot contain an unpaired surrogate. The log stores such names in their normalized form.
     const isName = !isJson && name !== "contains";
     for (const one of values) parameters.append(name, isName ? normalizeName(String(one)) : one);

@@ -1,10 +1,10 @@
 /** Creates the bindings of a cluster for `env`. */
 
 import { Client, getLimiter } from "../client.js";
-import { rejectUnknownOptions, validateName } from "../util/validate.js";
+import { rejectUnknownFields, rejectUnknownOptions, validateName } from "../util/validate.js";
 import { LimiterStub } from "./limiter-stub.js";
 import { type DurableObjectNamespace, ObjectNamespace, type StubClass } from "./namespace.js";
-import type { ClientOptions } from "../options.js";
+import { CLIENT_KEYS, type ClientOptions } from "../options.js";
 import type { Cluster } from "../transport/cluster.js";
 import { type DurableObjectStub, ObjectStub } from "./stub.js";
 
@@ -57,7 +57,7 @@ export function durableObjects(options?: DurableObjectsOptions): GuideBindings;
 export function durableObjects(options: DurableObjectsOptions & { bindings?: Bindings } = {}): object {
   if (typeof options !== "object") throw new TypeError('durableObjects takes an object: { url: "tallykeep://…" }');
   const { bindings, ...rest } = options;
-  if ("client" in rest) rejectUnknownOptions(rest, ["client"]);
+  rejectUnknownOptions(options, [...("client" in rest ? [] : CLIENT_KEYS), "client", "bindings"]);
   const { cluster } = getLimiter("client" in rest ? rest.client : new Client(rest)).route;
   if (bindings === undefined) {
     return {
@@ -72,7 +72,8 @@ export function durableObjects(options: DurableObjectsOptions & { bindings?: Bin
 }
 
 function createNamespace(cluster: Cluster, name: string, binding: BindingOptions): ObjectNamespace {
-  if (!CLASSES.includes(binding?.className)) {
+  rejectUnknownFields(`bindings.${name}`, binding, ["className", "scriptName", "stub"]);
+  if (!CLASSES.includes(binding.className)) {
     throw new TypeError(`className of ${name} must be ${CLASSES.join(" or ")}`);
   }
   const { className, scriptName = cluster.settings.scriptName } = binding;

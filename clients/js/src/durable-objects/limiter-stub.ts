@@ -11,13 +11,15 @@ import {
   parseResult,
 } from "../limits/check.js";
 import { parseReply } from "../error.js";
+import { rejectUnknownOptions } from "../util/validate.js";
+import type { Id } from "../util/values.js";
 import { setClassName } from "./id.js";
 import { ObjectStub } from "./stub.js";
 
 /** Options of {@link LimiterStub.count}. */
 export interface CountOptions {
   /** The client whose request is counted. One object keeps a separate counter for each key. */
-  key?: string | undefined;
+  key?: Id | undefined;
   /** The number of requests to count, in the same format as for `client.check`. */
   cost?: Cost | undefined;
 }
@@ -40,21 +42,22 @@ export class LimiterStub extends ObjectStub {
   /**
    * Counts a request in this object.
    *
-   * @throws {TypeError} if `limits` is invalid. The error is also logged.
+   * @throws {TypeError} if `limits` or an option is invalid. The error is also logged.
    * @throws {TallykeepError} if no node responds in time, or the cluster rejects the request.
    */
-  async count(limits: Limits, { key, cost }: CountOptions = {}): Promise<RateLimitResult> {
+  async count(limits: Limits, options: CountOptions = {}): Promise<RateLimitResult> {
     let check: Check;
     try {
+      rejectUnknownOptions(options, ["key", "cost"]);
       // The request addresses the object directly, so it has no type, and no policy can replace missing limits.
-      check = buildCheck(key, undefined, validateConfig(limits) as Limits, cost);
+      check = buildCheck(options.key, undefined, validateConfig(limits) as Limits, options.cost);
     } catch (error) {
       ObjectStub.logConfigurationError(this, error);
       throw error;
     }
     if (check.cost === null) return uncountedDenial();
     const response = await this.fetch("https://rate-limiter/check", { method: "POST", body: JSON.stringify(check) });
-    return parseResult("check", parseReply({ status: response.status, text: await response.text() }));
+    return parseResult("check", parseReply({ status: response.status, text: await response.text() }), [check]);
   }
 
   static {

@@ -1,13 +1,14 @@
 /** Implements Cloudflare's rate limiting binding, `env.X.limit({ key })`, on top of a client. */
 
 import { Client } from "../client.js";
-import { validateName } from "../util/validate.js";
+import { rejectUnknownFields, rejectUnknownOptions, validateName } from "../util/validate.js";
+import type { Id } from "../util/values.js";
 import { validateConfig } from "./check.js";
 
 /** The arguments of {@link RateLimit.limit}. */
 export interface RateLimitOptions {
   /** What to count, such as a user, a tenant or a path. Like the identifier of a check, it may be untrusted input. */
-  key: string;
+  key: Id;
   /** The cost of the request. Only 1 is supported. */
   delta?: number;
 }
@@ -16,7 +17,7 @@ export interface RateLimitOptions {
 export interface RateLimit {
   /**
    * Counts one request for `key`. `success` equals the `allowed` of `client.check`, even if the fallback decides.
-   * @throws {TypeError} if `key` is a promise or a function, or if `delta` is not 1.
+   * @throws {TypeError} if `key` is a promise or a function, if `delta` is not 1, or if an option is unknown.
    * @throws {TallykeepError} in the same cases as `client.check`.
    */
   limit(options: RateLimitOptions): Promise<{ success: boolean }>;
@@ -44,8 +45,11 @@ export interface RateLimitBindingOptions {
  *
  * @throws {TypeError} if `client` or an option is invalid.
  */
-export function rateLimitBinding(client: Client, { namespaceId, simple }: RateLimitBindingOptions): RateLimit {
+export function rateLimitBinding(client: Client, options: RateLimitBindingOptions): RateLimit {
   if (!(client instanceof Client)) throw new TypeError("client must be a Client");
+  rejectUnknownOptions(options, ["namespaceId", "simple"]);
+  const { namespaceId, simple } = options;
+  if (simple !== undefined) rejectUnknownFields("simple", simple, ["limit", "period"]);
   const limits = { requests: simple?.limit, windowMs: simple?.period * 1000 };
   try {
     validateName("namespaceId", namespaceId);
@@ -54,7 +58,9 @@ export function rateLimitBinding(client: Client, { namespaceId, simple }: RateLi
     throw new TypeError("a rate limit needs a namespaceId, and simple: a limit of requests and a period in seconds");
   }
   return {
-    async limit({ key, delta }) {
+    async limit(request) {
+      rejectUnknownOptions(request, ["key", "delta"]);
+      const { key, delta } = request;
       if (delta !== undefined && delta !== 1) throw new TypeError("delta can only be 1");
       const result = await client.check({ identifier: key, type: namespaceId, limits });
       return { success: result.allowed };

@@ -3,7 +3,15 @@
 import { replyError, type Reply } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
 import { normalizeName } from "../util/name.js";
-import { isValidName, validateChoice, validateInteger, validateName } from "../util/validate.js";
+import {
+  isRecord,
+  isValidName,
+  rejectUnknownFields,
+  validateChoice,
+  validateInteger,
+  validateName,
+} from "../util/validate.js";
+import { parseTime, spellId, type Time } from "../util/values.js";
 
 type Period = "day" | "week" | "month" | "year";
 
@@ -21,8 +29,8 @@ interface LimitFields {
   timeZone?: string | undefined;
   /** The day on which the `period` starts: 1 to 31 for a month, or 1 (Monday) to 7 for a week. The default is 1. */
   anchorDay?: number | undefined;
-  /** Instead of `anchorDay`: a whole second, in milliseconds since the Unix epoch, at which one `period` starts. */
-  anchorTime?: number | undefined;
+  /** Instead of `anchorDay`: a whole second at which one `period` starts. */
+  anchorTime?: Time | undefined;
   /**
    * How requests are counted: `fixed-window` by default. `concurrency` limits simultaneous requests. It requires
    * a reservation, because a request counts until its reservation ends.
@@ -129,7 +137,7 @@ export interface LimitResult extends Omit<CheckResult, "limits"> {
 }
 
 /** A validated limit. Only the limits of a policy can be `metered`. */
-export type Limit = Omit<LimitFields, "window"> & { metered?: boolean };
+export type Limit = Omit<LimitFields, "window" | "anchorTime"> & { anchorTime?: number | undefined; metered?: boolean };
 
 /** A validated check, in the format that the cluster accepts. */
 export interface Check {
@@ -146,6 +154,8 @@ export interface Check {
  * working cluster always returns a decision.
  */
 export const PROBE = { config: { requests: 1, windowMs: 1_000, name: "probe" }, cost: 0 };
+const WINDOW_FIELDS = ["windowMs", "window", "period", "timeZone", "anchorDay", "anchorTime"] as const;
+const LIMIT_FIELDS = ["requests", ...WINDOW_FIELDS, "algorithm", "burst", "name", "soft"] as const;
 const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
 const PERIODS = ["day", "week", "month", "year"];
 export const WINDOW_MS_MAX = 400 * 24 * 60 * 60 * 1000;
@@ -154,8 +164,8 @@ const LIMITS_MAX = 8;
 /** Maximum length of a limit's name. */
 const LIMIT_NAME_BYTES_MAX = 64;
 
-/** After a limit has been renamed, these denials would otherwise look like ordinary rate limiting. */
-const unknownLimits = new FailureLog("a cost names an unknown limit", "costs name an unknown limit");
+/** These denials would otherwise look like ordinary rate limiting. */
+const hopelessChecks = new FailureLog("a check can never be allowed", "checks can never be allowed");
 
 /**
  * Validates and normalizes the arguments of a check. The identifier and the cost may be untrusted input, so no JSON
@@ -165,47 +175,67 @@ const unknownLimits = new FailureLog("a cost names an unknown limit", "costs nam
 export function buildCheck(identifier: unknown, type: string | undefined, config?: Limits, cost?: unknown): Check {
   if (type !== undefined) validateName("type", type);
   const limits = config === undefined ? undefined : validateConfig(config);
-  return { type, identifier: normalizeIdentifier(identifier), config: limits, cost: normalizeCost(cost, limits) };
+  const check = { type, identifier: normalizeIdentifier(identifier), config: limits, cost: undefined as Check["cost"] };
+  if (cost === undefined) return check;
+  const mistake = explainInvalidCost("cost", cost) ?? (limits && explainUnknownNames(cost, [limits].flat()));
+  check.cost = mistake === undefined ? mapCost(cost as Cost, Math.ceil) : null;
+  if (mistake !== undefined) logHopeless([check], mistake);
+  return check;
 }
 
 export function normalizeIdentifier(identifier: unknown): string {
   if (typeof identifier === "string") return normalizeName(identifier) || "-";
   rejectUnresolved("identifier", identifier);
-  try {
-    return normalizeIdentifier(String(identifier ?? ""));
-  } catch {
-    // `String` throws for `{"toString":1}`. Count it like any other object.
-    return String({});
-  }
+  return normalizeIdentifier(spellId(identifier ?? ""));
+}
+
+/** Logs why checks are denied whatever their counts are, at most once in 10 s. */
+export function logHopeless(checks: readonly Check[], why: string): void {
+  const types = new Set(checks.map(({ type }) => (type === undefined ? "no type" : `type ${JSON.stringify(type)}`)));
+  hopelessChecks.recordFailure(`${why} (${[...types].join(", ")})`);
 }
 
 /**
- * Rounds a cost up. Returns null if it is negative, not a number, higher than any possible limit, or names an unknown
- * limit.
+ * Returns why `cost` is not a {@link Cost}, or undefined if it is one.
+ * @throws {TypeError} if it is a promise or a function.
  */
-function normalizeCost(cost: unknown, config?: Limit | Limit[]): Check["cost"] {
-  if (cost === undefined) return undefined;
-  rejectUnresolved("cost", cost);
-  if (typeof cost !== "object" || cost === null || Array.isArray(cost)) return roundCost(cost);
+function explainInvalidCost(field: string, cost: unknown): string | undefined {
+  rejectUnresolved(field, cost);
+  if (!isRecord(cost)) return explainInvalidAmount(field, cost);
   const names = Object.keys(cost);
-  if (names.length === 0 || names.length > LIMITS_MAX) return null;
-  const rounded: Record<string, unknown> = { ...cost };
-  for (const name of names) {
-    rounded[name] = roundCost(rounded[name]);
-    if (rounded[name] === null || !isValidName(name, LIMIT_NAME_BYTES_MAX)) return null;
+  if (names.length === 0 || names.length > LIMITS_MAX) {
+    return `${field} must name 1 to ${LIMITS_MAX} limits, as in { tokens: 100 }, but names ${names.length}`;
   }
-  if (config === undefined || !hasUnknownName(cost, [config].flat())) return rounded as Cost;
-  unknownLimits.recordFailure(`the cost is ${JSON.stringify(cost)}`);
-  return null;
+  for (const name of names) {
+    if (!isValidName(name, LIMIT_NAME_BYTES_MAX)) return `${field} names ${quote(name)}, which no limit can be called`;
+    if (!isAmount(cost[name])) return explainInvalidAmount(`${field} for the limit ${quote(name)}`, cost[name]);
+  }
+  return undefined;
 }
 
-/** Returns true if the cost names a limit that is not in `limits`. */
-export function hasUnknownName(cost: unknown, limits: readonly Limit[]): boolean {
-  return Object.keys(cost ?? {}).some((key) => !limits.some(({ name }) => name === key));
+function explainInvalidAmount(field: string, amount: unknown): string | undefined {
+  if (isAmount(amount)) return undefined;
+  const isSelfEvident = typeof amount === "number" || amount === undefined || amount === null;
+  const actual = isSelfEvident ? amount : `the ${Array.isArray(amount) ? "array" : typeof amount} ${quote(amount)}`;
+  return `${field} must be a number from 0 to 2^53-1, but is ${actual}`;
 }
 
-function roundCost(cost: unknown): number | null {
-  return typeof cost === "number" && cost >= 0 && cost <= Number.MAX_SAFE_INTEGER ? Math.ceil(cost) : null;
+function isAmount(amount: unknown): boolean {
+  return typeof amount === "number" && amount >= 0 && amount <= Number.MAX_SAFE_INTEGER;
+}
+
+/** Shortens and escapes untrusted input for a log line. */
+function quote(value: unknown): string {
+  return normalizeName(JSON.stringify(spellId(value).slice(0, LIMIT_NAME_BYTES_MAX)));
+}
+
+/** Returns a message if the cost names a limit that is not in `limits`, and otherwise undefined. */
+export function explainUnknownNames(cost: unknown, limits: readonly Limit[]): string | undefined {
+  const unknown = Object.keys(cost ?? {}).find((key) => !limits.some(({ name }) => name === key));
+  if (unknown === undefined) return undefined;
+  const names = limits.flatMap(({ name }) => (name ? quote(name) : []));
+  const remedy = names.length === 0 ? "give a limit that name, or pass a number" : `use ${names.join(" or ")}`;
+  return `cost names the unknown limit ${quote(unknown)}: ${remedy}`;
 }
 
 /**
@@ -213,9 +243,10 @@ function roundCost(cost: unknown): number | null {
  * @throws {TypeError} if the cost is negative or not a number.
  */
 export function validateCost(field: string, cost: Cost | undefined): Cost | undefined {
-  const whole = normalizeCost(cost);
-  if (whole !== null) return whole;
-  throw new TypeError(`${field} must be a number from 0 to 2^53-1, or an object with one for each limit name`);
+  if (cost === undefined) return undefined;
+  const mistake = explainInvalidCost(field, cost);
+  if (mistake !== undefined) throw new TypeError(mistake);
+  return mapCost(cost, Math.ceil);
 }
 
 /** Returns the cost that applies to one limit, or `defaultCost` if `cost` does not specify one. */
@@ -246,19 +277,20 @@ export function mapCost(cost: Cost, convert: (amount: number, name?: string) => 
  */
 function rejectUnresolved(field: string, value: unknown): void {
   if (typeof value === "function" || typeof (value as PromiseLike<unknown> | null)?.then === "function") {
-    throw new TypeError(`${field} must not be a promise or a function`);
+    throw new TypeError(`${field} must not be a promise or a function: pass its result`);
   }
 }
 
 /**
  * Validates limits, and converts them to the format that the cluster accepts.
- * @throws {TypeError} that names the invalid field and its bounds.
+ * @param option The name under which the caller passed them.
+ * @throws {TypeError} that names the invalid field and its bounds, or the unknown field and the known ones.
  */
-export function validateConfig(config: Limits): Limit | Limit[] {
-  if (!Array.isArray(config)) return validateLimit(config as RateLimitConfig);
-  const limits = config.map(validateLimit);
+export function validateConfig(config: Limits, option = "limits"): Limit | Limit[] {
+  if (!Array.isArray(config)) return validateLimit(config as RateLimitConfig, option);
+  const limits = config.map((limit, index) => validateLimit(limit, `${option}[${index}]`));
   if (limits.length === 0 || limits.length > LIMITS_MAX) {
-    throw new TypeError(`there must be 1 to ${LIMITS_MAX} limits`);
+    throw new TypeError(`${option} must contain 1 to ${LIMITS_MAX} limits`);
   }
   const keys = limits.map((limit) => limit.name ?? `\0${windowKey(limit)}`);
   if (new Set(keys).size < limits.length) {
@@ -267,29 +299,33 @@ export function validateConfig(config: Limits): Limit | Limit[] {
   return limits.length === 1 ? limits[0]! : limits;
 }
 
-function validateLimit(limit: RateLimitConfig): Limit {
-  const { requests, window, windowMs = window, period, timeZone, anchorDay, algorithm, burst, name } = limit ?? {};
-  validateInteger("limit.requests", requests, 0);
-  const { anchorTime, soft } = limit;
-  if (period !== undefined) validateChoice("limit.period", period, PERIODS);
-  else if (algorithm !== "concurrency") validateInteger("limit.windowMs", windowMs as number, 1, WINDOW_MS_MAX);
-  if (timeZone !== undefined) validateName("limit.timeZone", timeZone);
+function validateLimit(limit: RateLimitConfig, path: string): Limit {
+  rejectUnknownFields(path, limit, LIMIT_FIELDS);
+  const { requests, window, windowMs = window, period, timeZone, anchorDay, algorithm, burst, name, soft } = limit;
+  validateInteger(`${path}.requests`, requests, 0);
+  if (period !== undefined) validateChoice(`${path}.period`, period, PERIODS);
+  else if (algorithm !== "concurrency") validateInteger(`${path}.windowMs`, windowMs as number, 1, WINDOW_MS_MAX);
+  if (timeZone !== undefined) validateName(`${path}.timeZone`, timeZone);
   if (anchorDay !== undefined) {
-    if (period !== "week" && period !== "month") throw new TypeError("limit.anchorDay is only for a week or a month");
-    validateInteger("limit.anchorDay", anchorDay, 1, period === "week" ? 7 : 31);
+    if (period !== "week" && period !== "month") throw new TypeError(`${path}.anchorDay is only for a week or a month`);
+    validateInteger(`${path}.anchorDay`, anchorDay, 1, period === "week" ? 7 : 31);
   }
-  if (anchorTime !== undefined) validateInteger("limit.anchorTime", anchorTime, 0);
-  if (algorithm !== undefined) validateChoice("limit.algorithm", algorithm, ALGORITHMS);
-  if (burst !== undefined) validateInteger("limit.burst", burst, 1);
+  const anchorTime = limit.anchorTime === undefined ? undefined : parseTime(`${path}.anchorTime`, limit.anchorTime);
+  if (algorithm !== undefined) validateChoice(`${path}.algorithm`, algorithm, ALGORITHMS);
+  if (burst !== undefined) validateInteger(`${path}.burst`, burst, 1);
   if (burst !== undefined && algorithm !== "token-bucket") {
-    throw new TypeError("limit.burst is only for a token-bucket");
+    throw new TypeError(`${path}.burst is only for a token-bucket`);
   }
-  if (name !== undefined) validateName("limit.name", name, LIMIT_NAME_BYTES_MAX);
-  if (soft !== undefined && typeof soft !== "boolean") throw new TypeError("limit.soft must be a boolean");
-  if (soft && "overage" in limit && limit.overage !== undefined) {
-    throw new TypeError("limit.overage is only for a policy, a plan or an override");
-  }
+  if (name !== undefined) validateName(`${path}.name`, name, LIMIT_NAME_BYTES_MAX);
+  if (soft !== undefined && typeof soft !== "boolean") throw new TypeError(`${path}.soft must be a boolean`);
   return { requests, windowMs, period, timeZone, anchorDay, anchorTime, algorithm, burst, name, soft };
+}
+
+/** Returns limits without the fields that {@link validateConfig} would reject as unknown. */
+export function omitUnknownFields(config: Limits): Limits {
+  if (Array.isArray(config)) return config.map(omitUnknownFields) as Limits;
+  const known = LIMIT_FIELDS.map((name) => [name, (config as RateLimitConfig | null)?.[name]]);
+  return Object.fromEntries(known);
 }
 
 /** Returns a key for a limit's algorithm and window. Limits with the same key and name share a counter. */
@@ -300,15 +336,20 @@ export function windowKey(limit: Limit): string {
 
 /**
  * Extracts the rate limit result from a reply.
+ * @param checks What the reply decides, for the log.
  * @throws {TallykeepError} if the reply contains no result.
  */
-export function parseResult(operation: "check" | "charge", reply: Reply): RateLimitResult {
-  const body = Object(reply.body) as RateLimitResult & { code?: string };
+export function parseResult(
+  operation: "check" | "charge",
+  reply: Reply,
+  checks: readonly Check[] = [],
+): RateLimitResult {
+  const body = Object(reply.body) as RateLimitResult & { code?: string; detail?: string };
   const { allowed, remaining, resetTime } = body;
   if (typeof allowed !== "boolean" || !Number.isInteger(resetTime) || (reply.status !== 200 && reply.status !== 429)) {
-    const error = replyError(operation, reply);
-    if (operation !== "check" || (body.code !== "cost_exceeds_limit" && body.code !== "unknown_limit")) throw error;
-    if (body.code === "unknown_limit") unknownLimits.recordFailure(error);
+    const isHopeless = body.code === "cost_exceeds_limit" || body.code === "unknown_limit";
+    if (operation !== "check" || !isHopeless) throw replyError(operation, reply);
+    logHopeless(checks, normalizeName(String(body.detail ?? body.code)));
     return uncountedDenial();
   }
   const result: RateLimitResult = { allowed, remaining, resetTime, counted: true };

@@ -1,7 +1,8 @@
 /** Decides checks locally when the cluster returns no decision (docs/guide/clients.md, "If no decision arrives"). */
 
 import type { Check, CheckResult, Cost, Limit, LimitResult, RateLimitResult } from "./check.js";
-import { costForLimit, hasUnknownName, listAmounts, mapCost, selectConsulted, uncountedDenial } from "./check.js";
+import { costForLimit, explainUnknownNames, listAmounts, logHopeless, mapCost } from "./check.js";
+import { selectConsulted, uncountedDenial } from "./check.js";
 import type { WaitUntil } from "../env.js";
 import { type Reply, TallykeepError } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
@@ -49,6 +50,8 @@ interface Decision {
 export class Fallback {
   readonly counts = new LocalCounts();
   readonly failures = new FailureLog("a check got no decision", "checks got no decision");
+  /** Separate from `failures`, in which the lines for other checks would hide the remedy. */
+  readonly #unknownPolicies = new FailureLog("a check was denied in an outage", "checks were denied in an outage");
   readonly reports: UsageReports | undefined;
   readonly #settings: Settings | undefined;
   /** The cached limits, keyed by type and plan. A type's own policy has no plan. */
@@ -95,10 +98,17 @@ export class Fallback {
     // Terms change neither the names of a policy's limits, nor which of them are metered.
     const defined = checks.map(({ type, config }) => (config ? [config].flat() : this.#plans.get(toKey(type))?.limits));
     const known = checks.map((check) => this.#findLimits(check, nowMs));
-    const isInvalid = checks.some((check, index) => isCostInvalid(check, known[index], defined[index]));
+    const isInvalid = checks.some((check, index) => reportInvalidCost(check, known[index], defined[index]));
+    const unknown = mode === "local" ? checks.find((_, index) => known[index] === undefined) : undefined;
+    if (unknown !== undefined) {
+      this.#unknownPolicies.recordFailure(
+        `this client has not yet received the policy of type ${JSON.stringify(unknown.type)}, so it denies all such ` +
+          "checks. To count them in memory instead, set the client's option fallbackLimit",
+      );
+    }
     const isHopeless = checks.some((check, index) => this.#isHopeless(check, known[index], defined[index]));
     if (isHopeless && (isInvalid || mode !== "allow")) return { result: uncountedDenial("outage") };
-    if (mode === "deny" || isInvalid || (mode === "local" && (isExcess || known.includes(undefined)))) {
+    if (mode === "deny" || isInvalid || (mode === "local" && (isExcess || unknown !== undefined))) {
       return { result: denyForNow() };
     }
     const limited = checks.map((check, index) => {
@@ -118,7 +128,9 @@ export class Fallback {
         if (metered?.length === 0) continue;
         const byDefault = mapCost(check.cost ?? 1, (amount) => (hasFailed ? 0 : amount));
         for (const cost of computeCharges(byDefault, actual, metered)) {
-          this.reports?.add(check, cost, nowMs, ctx, isInDoubt);
+          // If the names are not known to be valid, the cluster must be able to reject one without the others.
+          const parts = metered ? [cost] : splitByName(cost);
+          for (const part of parts) this.reports?.add(check, part, nowMs, ctx, isInDoubt);
         }
       }
     };
@@ -126,10 +138,11 @@ export class Fallback {
     if (!result.allowed) return { result: toOutageDenial(result, nowMs) };
     if (ttlMs === undefined && !mayBeBilled) report();
     const settle: LocalHold["settle"] = (cost, atMs, hasFailed) => {
-      validateCommit(cost, checks, defined);
+      const omission = validateCommit(cost, checks, defined);
       hold.settle(cost, atMs, hasFailed);
       if (mayBeBilled) released?.listen((isReleased) => report(cost, hasFailed, !isReleased));
       else report(cost, hasFailed);
+      return omission;
     };
     return { result, hold: { ...hold, settle } };
   }
@@ -144,7 +157,9 @@ export class Fallback {
     const isImpossible = (limit: Limit) =>
       !limit.metered && !limit.soft && (limit.requests === 0 || exceedsCapacity(check.cost, limit));
     const stages = [applied, this.#findLimits(check, Number.MAX_SAFE_INTEGER)];
-    return hasUnknownName(check.cost, defined) || stages.every((limits) => limits?.some(isImpossible));
+    return (
+      explainUnknownNames(check.cost, defined) !== undefined || stages.every((limits) => limits?.some(isImpossible))
+    );
   }
 
   /** Returns the limits that apply to a check, or undefined if they are unknown. */
@@ -158,11 +173,26 @@ export class Fallback {
 }
 
 /**
- * Returns true if the cluster would deny the cost regardless of its counters.
- * @param defined The limits that the cost may name. They differ from `applied` for a blocked identifier.
+ * Returns true if the cluster would deny the cost regardless of its counters, and logs why.
+ * @param defined The limits that the cost may name. They differ from `applied` for a blocked identifier, and are
+ * undefined if the `fallbackLimit` applies.
  */
-function isCostInvalid({ cost }: Check, applied: Limit[] | undefined, defined = applied): boolean {
-  return applied !== undefined && (applied.some((one) => exceedsCapacity(cost, one)) || hasUnknownName(cost, defined!));
+function reportInvalidCost(check: Check, applied: Limit[] | undefined, defined: Limit[] | undefined): boolean {
+  if (applied === undefined) return false;
+  const exceeded = applied.find((limit) => exceedsCapacity(check.cost, limit));
+  const mistake = explainUnknownNames(check.cost, defined ?? applied) ?? explainExcess(check.cost, exceeded);
+  if (mistake !== undefined) logHopeless([check], defined ? mistake : `under fallbackLimit, ${mistake}`);
+  return mistake !== undefined || exceeded !== undefined;
+}
+
+function explainExcess(cost: Check["cost"], limit: Limit | undefined): string | undefined {
+  // A limit of 0, such as a block, is meant to deny every cost.
+  if (limit === undefined || limit.requests === 0) return undefined;
+  const name = limit.name ? JSON.stringify(limit.name) : "without a name";
+  const remedy =
+    typeof cost === "number" ? ". A number applies to every limit: to apply it to one, name that limit" : "";
+  const amount = costForLimit(limit, cost, 1);
+  return `the cost ${amount} exceeds the limit ${name}, which allows ${capacityOf(limit)} at once${remedy}`;
 }
 
 /** Returns a denial with the reason `outage`, for which no counter was consulted. */
@@ -185,19 +215,26 @@ function toOutageDenial<Result extends Omit<RateLimitResult, "counted">>(result:
 /**
  * Rejects the cost of a commit as the cluster would (docs/reference/counting.md, rule 13).
  * @param defined The limits of each check, where they are known.
+ * @returns The error for names that are not billed, but may be valid names of unmetered limits in an unknown policy.
  */
-function validateCommit(cost: Cost | undefined, checks: readonly Check[], defined: (Limit[] | undefined)[]): void {
+function validateCommit(cost: Cost | undefined, checks: readonly Check[], defined: (Limit[] | undefined)[]) {
   const reserved = checks.map((check, index) => selectReserved(defined[index] ?? [], check.cost ?? 1));
-  const rejection = (code: string, why: string) => new TallykeepError(why, { status: 400, code, retryable: false });
-  if (!defined.includes(undefined) && hasUnknownName(cost, reserved.flat())) {
-    throw rejection("unknown_limit", "the cost names a limit that was not reserved");
-  }
+  const rejection = (code: string, why: string, unknownLimits?: string[]) =>
+    new TallykeepError(why, { status: 400, code, unknownLimits, retryable: false });
+  // Under an unknown policy, a number may have reserved any limit, and an object no metered limit that it omits.
+  const mayInclude = ({ cost = 1 }: Check, index: number, name: string) =>
+    defined[index] ? reserved[index]!.some((limit) => limit.name === name) : costForLimit({ name }, cost, -1) >= 0;
+  const unknown = Object.keys(cost ?? {}).filter((name) => !checks.some((one, index) => mayInclude(one, index, name)));
+  const why = `the cost names limits that were not reserved: ${JSON.stringify(unknown)}`;
+  const omission = unknown.length === 0 ? undefined : rejection("unknown_limit", why, unknown);
+  if (omission !== undefined && !defined.includes(undefined)) throw omission;
   const amounts = checks.flatMap((check, index) =>
     reserved[index]!.filter(({ metered }) => metered).map((limit) => costForLimit(limit, check.cost, 1)),
   );
   if (typeof cost === "number" && cost > 0 && new Set(amounts).size > 1) {
     throw rejection("invalid_field", "the cost must name its limits, because they were reserved with different costs");
   }
+  return omission;
 }
 
 /** Returns the limits that a reservation with this cost includes, if only with 0. */
@@ -218,6 +255,10 @@ function computeCharges(reserved: Cost, actual: Cost | undefined, metered: Limit
   // Only a number reaches limits with unknown names. It must not exceed the cost in any named limit.
   const common = Math.min(reserved, ...listAmounts(actual));
   return [common, mapCost(actual, (amount) => amount - common)];
+}
+
+function splitByName(cost: Cost): Cost[] {
+  return typeof cost === "number" ? [cost] : Object.entries(cost).map(([name, amount]) => ({ [name]: amount }));
 }
 
 /** Shrinks a cache to its bound. Call it once per response, because each new iterator steps over the deleted entries. */

@@ -1,7 +1,7 @@
 /** Rate limit response headers: those of the guide, and those of the IETF draft. */
 
 import type { GuideResult, LimitResult, Limits, RateLimitConfig, RateLimitResult } from "./check.js";
-import { validateChoice } from "../util/validate.js";
+import { rejectUnknownOptions, validateChoice } from "../util/validate.js";
 
 /** A revision of draft-ietf-httpapi-ratelimit-headers. Its parameters were renamed more than once. */
 export type StandardHeaders = "draft-12";
@@ -23,13 +23,14 @@ const INTEGER_MAX = 999_999_999_999_999;
  * `config` contains the limit. Soft and skipped limits get no headers. If the cluster did not decide the check, returns
  * at most `Retry-After`.
  *
- * @throws {TypeError} if `standardHeaders` is an unsupported revision.
+ * @throws {TypeError} if an option is unknown, or `standardHeaders` is an unsupported revision.
  */
 export function rateLimitHeaders(
   result: GuideResult & Partial<RateLimitResult>,
   config?: Limits,
   options?: RateLimitHeadersOptions,
 ): Record<string, string> {
+  if (options !== undefined) rejectUnknownOptions(options, ["standardHeaders", "type"]);
   const { remaining, resetTime, retryAfter, counted } = result;
   const limits = selectEnforced(result.limits);
   const wait = retryAfter === undefined ? {} : { "Retry-After": String(retryAfter) };

@@ -54,7 +54,7 @@ export class PendingDecision implements BatchItem {
   onReply(reply: Reply, request?: WireRequest): void {
     this.#leaveBacklog();
     try {
-      this.resolve(parseResult("check", reply), (reply.body as { reservation?: string }).reservation);
+      this.resolve(parseResult("check", reply, this.checks), (reply.body as { reservation?: string }).reservation);
       this.fallback.failures.recordSuccess();
     } catch (error) {
       this.onError(error, request);

@@ -16,8 +16,9 @@ export interface LocalHold {
   /**
    * Corrects the counts to the real cost. Limits that it omits keep the counted amount. However, if the work has
    * failed, metered limits and those that a reserved cost names default to 0.
+   * @returns An error that names the part of `cost` that is not billed, if there is one.
    */
-  settle(cost: Cost | undefined, nowMs: number, hasFailed?: boolean): void;
+  settle(cost: Cost | undefined, nowMs: number, hasFailed?: boolean): Error | undefined;
   /** Keeps the slots of `concurrency` limits for another ttl, unless they have expired. Returns that ttl. */
   renew(nowMs: number): number;
 }
@@ -118,6 +119,7 @@ export class LocalCounts {
       settle: (cost, atMs, hasFailed) => {
         const actual = computeActualCost(checks, cost, hasFailed);
         for (const [index, claim] of all.entries()) this.#settle(claim, snapshots[index]!, actual, atMs);
+        return undefined;
       },
       renew: (atMs) => {
         for (const [index, claim] of all.entries()) {

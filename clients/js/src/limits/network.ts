@@ -1,6 +1,6 @@
 /** Identifiers for limits by IP address. An IPv6 client owns a whole network, and can use a new address per request. */
 
-import { validateInteger } from "../util/validate.js";
+import { rejectUnknownOptions, validateInteger } from "../util/validate.js";
 
 /**
  * Returns the identifier by which to limit a client's IP address. For IPv4, including IPv4-mapped addresses such as
@@ -8,12 +8,14 @@ import { validateInteger } from "../util/validate.js";
  * as `2001:db8:0:0::/64` or `2001:db8:1:200::/56`. A port is ignored. All invalid addresses map to `unknown`, and share
  * one counter.
  *
- * @throws {TypeError} unless `prefixLength` is an integer from 1 to 64.
+ * @throws {TypeError} unless `prefixLength` is an integer from 1 to 64, and the only option.
  */
 export function networkOf(
   address: string | null | undefined,
-  { prefixLength = 64 }: { prefixLength?: number | undefined } = {},
+  options: { prefixLength?: number | undefined } = {},
 ): string {
+  rejectUnknownOptions(options, ["prefixLength"]);
+  const { prefixLength = 64 } = options;
   validateInteger("prefixLength", prefixLength, 1, 64);
   const [, bracketed, dotted] = /^\[(.*)\](?::\d+)?$|^([\d.]+)(?::\d+)?$/.exec(address ?? "") ?? [];
   const text = dotted === undefined ? (bracketed ?? address ?? "").replace(/%.*/, "") : `::ffff:${dotted}`;

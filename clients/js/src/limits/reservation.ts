@@ -9,7 +9,8 @@ import { confirm, extend, renewOrReadmit } from "./confirmation.js";
 import type { Limiter } from "./limiter.js";
 import type { LocalHold } from "./local-counts.js";
 import { type Lifetime, Renewal } from "./renewal.js";
-import { abandonSettlement, isCostRejected, type SettleItem } from "./settlements.js";
+import type { SettleItem, Settlement } from "./settlements.js";
+import { abandonSettlement, isCostRejected, logUnbilledCost, removeRejectedCost } from "./settlements.js";
 
 /** The result of a call that reserves. It has a `reservation` if the request is allowed. */
 export type ReservationResult = RateLimitResult &
@@ -78,6 +79,9 @@ export class Reservation {
    *
    * If `work` throws, the recorded cost is committed, in which metered limits and those that the reserved `cost` names
    * count 0 by default. Other limits keep their reserved cost, so a failed call still counts as a request.
+   *
+   * If the recorded cost names a limit that was not reserved, the rest of it is committed. If nothing remains, or the
+   * cluster does not say which part it rejects, the commit has no cost. The console then shows what was not billed.
    *
    * With a handle from `client.reservation`, `work` is one attempt of a job. The hold is confirmed first. If `work`
    * throws, the reservation stays open for the next attempt: release it after the final failure. Of concurrent
@@ -198,7 +202,7 @@ export class Reservation {
     const isFirst = !this.#isSettled;
     this.#isSettled = true;
     try {
-      if (this.id === LOCAL_ID) this.#settleLocally(item, isFirst);
+      if (this.id === LOCAL_ID) this.#settleLocally(settlement, isFirst);
       else await this.#limiter.settlements.send(settlement, isFirst, this.#ctx);
     } catch (error) {
       if (this.id === LOCAL_ID && endsScope) abandonSettlement(settlement, error);
@@ -210,12 +214,22 @@ export class Reservation {
     }
   }
 
-  #settleLocally({ action, cost, failed }: SettleItem, isFirst: boolean): void {
+  #settleLocally(settlement: Settlement, isFirst: boolean): void {
+    const { action, cost, failed } = settlement.item;
     if (this.#localHold === undefined && action === "commit") {
       throw new TallykeepError(UNBILLABLE, { code: "local_reservation", retryable: false });
     }
     if (!isFirst) return;
-    this.#localHold?.settle(action === "release" ? 0 : cost, Date.now(), failed);
+    try {
+      const omission = this.#localHold?.settle(action === "release" ? 0 : cost, Date.now(), failed);
+      // The rest is billed, and no caller receives this error.
+      const outcome = { ...settlement, isUnawaited: true };
+      removeRejectedCost(outcome, omission);
+      logUnbilledCost(outcome);
+    } catch (error) {
+      if (!removeRejectedCost(settlement, error)) throw error;
+      this.#settleLocally(settlement, isFirst);
+    }
   }
 }
 

@@ -21,7 +21,7 @@ export type SettleItem = { reservation: string; action: "commit" | "release"; co
 
 /** A commit or a release, and what is reported with it if it cannot be delivered. */
 export interface Settlement {
-  readonly item: SettleItem;
+  item: SettleItem;
   /** What was reserved. A handle that was made from an id has no checks. */
   readonly checks: readonly Check[];
   /** Whether no caller receives its error, as at the end of a scope. */
@@ -30,6 +30,8 @@ export interface Settlement {
   readonly endsAttempt?: boolean;
   /** Whether the cluster may have settled the reservation, although it has not acknowledged this settlement. */
   mayBeSettled: boolean;
+  /** The part of a scope's cost that was removed from `item`, and why the cluster rejected it. */
+  unbilled?: { cost: Cost; reason: string };
 }
 
 const settlementFailures = new FailureLog("a reservation is not settled yet", "reservations are not settled yet");
@@ -82,11 +84,16 @@ export class Settlements {
     void ended.then(() => this.expected.delete(ended));
   }
 
-  /** Sends a settlement once, and removes it from the outbox if it has succeeded or is no longer needed. */
+  /** Sends a settlement, and removes it from the outbox if it has succeeded or is no longer needed. */
   async #deliver(settlement: Settlement): Promise<void> {
     try {
       await this.#post(settlement);
+      logUnbilledCost(settlement);
     } catch (error) {
+      if (removeRejectedCost(settlement, error)) {
+        this.outbox.acknowledgedMs = performance.now();
+        return this.#deliver(settlement);
+      }
       const mayBeSuperseded = settlement.endsAttempt && hasCode(error, "reservation_settled");
       if (!mayBeSuperseded || (await readSettledState(this.route, settlement.item.reservation)) !== "committed")
         throw error;
@@ -138,13 +145,47 @@ export function isCostRejected(error: unknown): boolean {
 }
 
 /**
+ * If `error` rejects the cost of a scope's commit for the first time, removes the rejected part and returns true. The
+ * caller must then commit again, because the work has been done and nobody else will bill it.
+ */
+export function removeRejectedCost(settlement: Settlement, error: unknown): boolean {
+  const { item, isUnawaited, unbilled } = settlement;
+  if (!isUnawaited || item.cost === undefined || unbilled !== undefined || !isCostRejected(error)) return false;
+  const { unknownLimits, message: reason } = error as TallykeepError;
+  const amounts = Object.entries(item.cost);
+  const kept = amounts.filter(([name]) => unknownLimits?.includes(name) === false);
+  const removed = amounts.filter((amount) => !kept.includes(amount));
+  settlement.item = { ...item, cost: kept.length === 0 ? undefined : Object.fromEntries(kept) };
+  settlement.unbilled = { cost: kept.length === 0 ? item.cost : Object.fromEntries(removed), reason };
+  return true;
+}
+
+/** Logs a commit that has succeeded without its `unbilled` cost. This is a lost bill, so it is never summarized. */
+export function logUnbilledCost({ item, checks, unbilled }: Settlement): void {
+  if (unbilled === undefined) return;
+  const byDefault = item.failed ? "nothing, because the work failed" : "the reserved cost";
+  const billed = item.cost === undefined ? byDefault : `${JSON.stringify(item.cost)} (for other limits, ${byDefault})`;
+  const reserved = checks.length === 0 ? "" : ` Reserved: ${JSON.stringify(summarizeChecks(checks))}.`;
+  console.error(
+    `tallykeep: could not bill the recorded cost of the reservation ${item.reservation}. Billed: ${billed}. ` +
+      `Not billed: ${JSON.stringify(unbilled.cost)}.${reserved} Reason: ${unbilled.reason}`,
+  );
+}
+
+/**
  * Writes all that is known about a settlement to `console.error`, and its item to `console.log`. Unlike other failures,
  * these are never summarized, because each may be a lost bill.
  */
-export function abandonSettlement({ item, checks, mayBeSettled }: Settlement, error: unknown): void {
-  const reserved = checks.map(({ type, identifier, cost = 1 }) => ({ type, identifier, cost }));
+export function abandonSettlement({ item, checks, mayBeSettled, unbilled }: Settlement, error: unknown): void {
+  const reserved = summarizeChecks(checks);
   const reason = error instanceof Error ? error.message : String(error);
   const doubt = item.action === "commit" && mayBeSettled ? ", which may be billed already" : "";
-  console.error(`tallykeep: gave up a ${item.action}${doubt}: ${JSON.stringify({ ...item, reserved, reason })}`);
+  console.error(
+    `tallykeep: gave up a ${item.action}${doubt}: ${JSON.stringify({ ...item, reserved, unbilled, reason })}`,
+  );
   console.log(JSON.stringify(item));
+}
+
+function summarizeChecks(checks: readonly Check[]): object[] {
+  return checks.map(({ type, identifier, cost = 1 }) => ({ type, identifier, cost }));
 }

@@ -1,12 +1,13 @@
 /**
- * The types of usage statements, prepaid credits and terms. docs/reference/api.md describes the fields. Times are in
- * milliseconds since the Unix epoch.
+ * The types of usage statements, prepaid credits and terms. docs/reference/api.md describes the fields. Times in
+ * responses are in milliseconds since the Unix epoch.
  */
 
+import type { Id, Time } from "../util/values.js";
 import type { Limit } from "./check.js";
 
 /** A customer of a metered policy. The identifier must not be empty. */
-export type Account = { identifier: string; type: string };
+export type Account = { identifier: Id; type: string };
 
 /** The result of a refund. */
 export interface RefundResult {
@@ -29,9 +30,13 @@ export interface MeteredRefund extends Record<"allowance" | "credits" | "overage
 }
 
 /** Selects periods. `limit` is the size of the page. A date, such as `2027-01-31`, refers to a period's last day. */
-export type UsageQuery = Partial<Record<UsageText, string> & Record<UsageNumber, number>> & Paging;
-type UsageText = "type" | "identifier" | "identifierPrefix" | "status" | "startDate" | "endDate";
-type UsageNumber = "startTime" | "endTime" | "minPercent";
+export interface UsageQuery
+  extends Partial<Record<"type" | "status" | "startDate" | "endDate", string>>,
+    Partial<Record<"identifier" | "identifierPrefix", Id>>,
+    Partial<Record<"startTime" | "endTime", Time>>,
+    Paging {
+  minPercent?: number;
+}
 type Paging = { limit?: number | undefined; cursor?: string | undefined };
 
 /** The usage of one metered limit by one identifier in one period. */
@@ -59,10 +64,12 @@ export interface UsagePeriod
 export type UsagePage = { periods: UsagePeriod[]; cursor?: string };
 
 /** Credits for the metered limit with the name `limit`. You choose the `id`, such as that of the payment. */
-export type NewGrant = { id: string; limit: string; amount: number; expiresTime?: number | null | undefined };
+export type NewGrant = { id: Id; limit: string; amount: number; expiresTime?: Time | null | undefined };
 
 /** A stored grant. Revocations lower its `amount`. `removed` is what the latest one took from its `balance`. */
 export interface Grant extends NewGrant, Record<"originalAmount" | "balance" | "removed" | "createdTime", number> {
+  id: string;
+  expiresTime?: number | null | undefined;
   /** What the grant has paid, less refunds. */
   used: number;
   state: "active" | "used" | "expired" | "revoked";
@@ -75,7 +82,7 @@ export type GrantQuery = Pick<UsageQuery, "type" | "identifier" | "limit" | "cur
  * One page of the grants that have a balance. All those of a customer are on one page, in the order of use. Even an
  * empty page has a `cursor` if there may be more.
  */
-export type Grants = { grants: (Account & Grant)[]; cursor?: string };
+export type Grants = { grants: (Record<"type" | "identifier", string> & Grant)[]; cursor?: string };
 
 /** The fields of an object in a response, in which a field that is not set is null or absent. */
 type Nullable<Fields> = { [Name in keyof Fields]?: Fields[Name] | null };
@@ -96,6 +103,8 @@ export interface Terms extends Record<"type" | "identifier", string> {
   block: { expiresTime: number | null } | null;
   billingPeriod: BillingPeriod | null;
   limits: (Nullable<PolicyLimit> & { requests: number })[];
+  /** Explains why a change may not have the intended effect, as with a block of a type that has no policy. */
+  warning?: string;
 }
 
 /** The terms to set or remove. All others stay unchanged. No field may be null, undefined or empty. */
@@ -103,12 +112,12 @@ export interface TermsChange {
   /** The plan that applies from now on. */
   plan?: string;
   /** A later change of plan: by default at the end of the period, and to the policy's own limits. */
-  pendingPlan?: { plan?: string | null; time?: number };
-  billingPeriod?: { anchorTime?: number; timeZone?: string };
+  pendingPlan?: { plan?: string | null; time?: Time };
+  billingPeriod?: { anchorTime?: Time; timeZone?: string };
   /** Changes by limit name. Each replaces its limit's previous override. */
-  overrides?: Terms["overrides"];
+  overrides?: Record<string, Nullable<LimitChange & { expiresTime: Time }>>;
   /** Denies all checks and reservations, by default until the block is removed. */
-  block?: Nullable<{ expiresTime: number }>;
+  block?: Nullable<{ expiresTime: Time }>;
   remove?: readonly ("plan" | "pendingPlan" | "billingPeriod" | "block")[];
   /** The names of the limits whose overrides to remove. */
   removeOverrides?: readonly string[];

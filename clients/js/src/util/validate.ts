@@ -23,13 +23,26 @@ export function isValidName(name: unknown, bytesMax: number): boolean {
   return typeof name === "string" && name !== "" && isPrintable(name) && !isLongerThan(name, bytesMax);
 }
 
-/** @throws {TypeError} if `options` is not an object, or contains a key that is in neither list. */
-export function rejectUnknownOptions(options: object, known: readonly string[], more?: readonly string[]): void {
-  if (typeof options !== "object" || options === null || Array.isArray(options)) {
-    throw new TypeError(`the argument must be an object with fields such as ${known[0]}`);
+/** Returns false for an array, a `Date`, a `Map` or a promise, for example, whose content is not in its fields. */
+export function isRecord(value: unknown): value is Record<string, unknown> {
+  return Object.prototype.toString.call(value) === "[object Object]";
+}
+
+/** @throws {TypeError} if `options` is not an object, or contains a key that is not `known`. */
+export function rejectUnknownOptions(options: unknown, known: readonly string[]): void {
+  if (!isRecord(options)) throw new TypeError(`the options must be an object, with fields from: ${known.join(", ")}`);
+  for (const name in options) {
+    if (!known.includes(name)) throw new TypeError(`unknown option ${name}; the known options are ${known.join(", ")}`);
   }
-  for (const name in options)
-    if (!known.includes(name) && !more?.includes(name)) throw new TypeError(`unknown option ${name}`);
+}
+
+/** Like {@link rejectUnknownOptions}, for the value of the option `path`. */
+export function rejectUnknownFields(path: string, fields: unknown, known: readonly string[]): void {
+  if (!isRecord(fields)) throw new TypeError(`${path} must be an object, with fields from: ${known.join(", ")}`);
+  for (const name in fields) {
+    if (known.includes(name)) continue;
+    throw new TypeError(`unknown field ${name} in ${path}; the known fields are ${known.join(", ")}`);
+  }
 }
 
 /**
@@ -37,10 +50,9 @@ export function rejectUnknownOptions(options: object, known: readonly string[], 
  * would widen a read or a deletion, or ignore a change.
  *
  * @param optional The fields that may be undefined.
- * @throws {TypeError} if `options` is not an object, or any other field is null or undefined.
+ * @throws {TypeError} if any other field is null or undefined.
  */
 export function rejectAbsentValues(options: object, optional: readonly string[] = []): void {
-  if (typeof options !== "object" || options === null) throw new TypeError("the argument must be an object");
   for (const [name, value] of Object.entries(options)) {
     if ((value === undefined || value === null) && !optional.includes(name)) {
       throw new TypeError(`${name} must not be ${value}: give a value, or omit the field`);
@@ -48,10 +60,11 @@ export function rejectAbsentValues(options: object, optional: readonly string[] 
   }
 }
 
-/** @throws {TypeError} if a value contains NaN or an infinity at any depth. JSON would turn it into null. */
-export function rejectNonFiniteNumbers(value: object): void {
+/** @throws {TypeError} if a value contains a bigint, NaN or an infinity at any depth. JSON has none of them. */
+export function rejectInvalidNumbers(value: object): void {
   JSON.stringify(value, (name, inner) => {
     if (typeof inner === "number" && !Number.isFinite(inner)) throw new TypeError(`${name} must not be ${inner}`);
+    if (typeof inner === "bigint") throw new TypeError(`${name} must not be a bigint: convert it with Number()`);
     return inner;
   });
 }
