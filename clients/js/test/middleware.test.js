@@ -17,6 +17,8 @@ import { serve } from "./support/serve.js";
 
 const cluster = await installCluster(test);
 await cluster.run("policy", "put", "model", "tokens=1000/year,metered");
+await cluster.run("policy", "put", "prepaid", "tokens=0/year,metered");
+const admin = new Client({ url: await cluster.createToken(["admin", "billing"], "--connection-string") });
 
 const LIMIT = { requests: 2, windowMs: 60_000 };
 
@@ -179,6 +181,35 @@ for (const [name, start] of Object.entries(servers)) {
     }
   });
 
+  test(`${name}: the status and the default body say why a request is denied`, async (t) => {
+    captureErrors(t);
+    const client = new Client({ url: cluster.url });
+    const offline = new Client({ endpoints: [await deadEndpoint()] });
+    const identifier = () => `blocked in ${name}`;
+    await admin.changeTerms({ identifier: identifier(), type: "model", block: {} });
+    for (const [options, status, body] of [
+      [{ client, type: "prepaid" }, 402, "Insufficient credits"],
+      [{ client, type: "model", identifier }, 403, "Access blocked"],
+      [{ client, type: "model", identifier, limits: LIMIT }, 403, "Access blocked"],
+      [{ client: offline, type: "model" }, 429, "Rate limiter outage, try again shortly"],
+      [{ client, type: "prepaid", message: "Mine" }, 402, "Mine"],
+      [{ client, type: "model", identifier, message: ({ reason }) => ({ reason }) }, 403, '{"reason":"blocked"}'],
+    ]) {
+      const response = await (await start(t, createOptions(client, "api", 9), options))();
+      assert.deepEqual([response.status, await response.text()], [status, body]);
+    }
+  });
+
+  test(`${name}: a block is a 403 even if an earlier middleware's limit makes the caller wait longer`, async (t) => {
+    const client = new Client({ url: cluster.url });
+    const account = { identifier: `suspended in ${name}`, type: "model" };
+    await admin.changeTerms({ ...account, block: { expiresTime: Date.now() + 600_000 } });
+    const blocked = { client, type: "model", identifier: () => account.identifier };
+    const response = await (await start(t, createOptions(client, "api", 1, 3_600_000), blocked))();
+    assert.deepEqual([response.status, await response.text()], [403, "Access blocked"]);
+    assert.ok(Number(response.headers.get("retry-after")) > 3_000);
+  });
+
   test(`${name}: a denial has no Retry-After header if a retry could never succeed`, async (t) => {
     captureErrors(t);
     const [live, dead] = [new Client({ url: cluster.url }), new Client({ endpoints: [await deadEndpoint()] })];
@@ -192,7 +223,7 @@ for (const [name, start] of Object.entries(servers)) {
     }
     const get = await start(t, { client: live, type: "model", identifier: () => "a", cost: () => ({ tokens: 1_001 }) });
     const denied = summarize(await get());
-    assert.deepEqual([denied.status, denied["retry-after"], denied["x-ratelimit-remaining"]], [429, undefined, "1000"]);
+    assert.deepEqual([denied.status, denied["retry-after"], denied["x-ratelimit-remaining"]], [402, undefined, "1000"]);
   });
 
   test(`${name}: Retry-After is one second if a request is denied only because of an open reservation`, async (t) => {
@@ -363,8 +394,10 @@ test("the Hono middleware adds rate limit headers even to hand-built and immutab
 test("the Hono middleware does not overwrite the headers of a denial returned by the handler", async () => {
   const app = new Hono();
   app.use(honoLimit(createOptions(new Client({ url: cluster.url }), "api", 9)));
-  app.get("/", (c) => c.text("no credits", 429, { "X-RateLimit-Remaining": "0" }));
-  assert.deepEqual(summarize(await app.request("/")), { status: 429, "x-ratelimit-remaining": "0" });
+  app.get("/:status", (c) => c.text("denied", Number(c.req.param("status")), { "X-RateLimit-Remaining": "0" }));
+  for (const status of [402, 403, 429]) {
+    assert.deepEqual(summarize(await app.request(`/${status}`)), { status, "x-ratelimit-remaining": "0" });
+  }
 });
 
 test("creating a middleware with invalid options throws a TypeError", () => {
@@ -399,5 +432,6 @@ test("a denial has the reason insufficient_credits if an earlier middleware's me
     createLimit({ status: 200, allowed: true, remaining: 400, limits: [tokens] }),
     createLimit({ status: 429, allowed: false, remaining: 0, retryAfter: 1 }),
   );
-  assert.equal(await (await app.request("/")).text(), "insufficient_credits");
+  const response = await app.request("/");
+  assert.deepEqual([response.status, await response.text()], [402, "insufficient_credits"]);
 });

@@ -18,9 +18,9 @@ export interface ExpressRateLimitOptions<Req extends Request = Request> extends 
 }
 
 /**
- * Creates middleware that counts each request, and responds with a 429 if it is over the limit. Both allowed and denied
- * requests get the guide's headers. Configuration errors, such as a `type` without a policy or an invalid token, are
- * passed to Express's error handler.
+ * Creates middleware that counts each request. It responds with a 403 for a block, a 402 for too few credits, and a 429
+ * for any other denial. Both allowed and denied requests get the guide's headers. Configuration errors, such as a
+ * `type` without a policy or an invalid token, are passed to Express's error handler.
  *
  * @throws {TypeError} if an option is invalid.
  */
@@ -36,7 +36,7 @@ export function rateLimit<Req extends Request = Request>(
       const denial = await check(request, client);
       for (const name of Object.keys(earlier)) response.removeHeader(name);
       response.set(collectHeaders(request));
-      if (denial !== undefined) return void response.status(429).send(denial.message);
+      if (denial !== undefined) return void response.status(denial.status).send(denial.message);
     } catch (error) {
       // Express 4 ignores the returned promise.
       return next(error);

@@ -25,9 +25,9 @@ export interface HonoRateLimitOptions<E extends Env = any> extends Omit<LimitOpt
 }
 
 /**
- * Creates middleware that counts each request, and responds with a 429 if it is over the limit. Both allowed and denied
- * requests get the guide's headers. Configuration errors, such as a `type` without a policy or an invalid token, are
- * thrown.
+ * Creates middleware that counts each request. It responds with a 403 for a block, a 402 for too few credits, and a 429
+ * for any other denial. Both allowed and denied requests get the guide's headers. Configuration errors, such as a
+ * `type` without a policy or an invalid token, are thrown.
  *
  * @throws {TypeError} if an option is invalid.
  */
@@ -40,13 +40,16 @@ export function rateLimit<E extends Env = any>(options: HonoRateLimitOptions<E>)
     const ctx = IS_WORKERS ? findCtx(context) : undefined;
     const denial = await check(context, typeof client === "function" ? client(context) : client, ctx);
     if (denial !== undefined) {
-      const { message } = denial;
+      const { status, message } = denial;
       const headers = collectHeaders(context);
-      return typeof message === "string" ? context.text(message, 429, headers) : context.json(message, 429, headers);
+      return typeof message === "string"
+        ? context.text(message, status, headers)
+        : context.json(message, status, headers);
     }
     await next();
     // A later middleware or the handler has denied the request, and these headers could contradict its own.
-    if (context.res.status === 429) return;
+    const { status, headers } = context.res;
+    if (status === 429 || ((status === 402 || status === 403) && headers.has("X-RateLimit-Remaining"))) return;
     // Set the headers only now, because the handler may have created its own response.
     for (const [name, value] of Object.entries(collectHeaders(context))) context.header(name, value);
   };

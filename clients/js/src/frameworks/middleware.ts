@@ -5,6 +5,7 @@ import { validateConfig, type Cost, type Limits, type RateLimitResult } from "..
 import type { WaitUntil } from "../env.js";
 import { throwWithoutStatus } from "../error.js";
 import { rejectUnknownOptions, validateName } from "../util/validate.js";
+import type { Id } from "../util/values.js";
 import { validateRevision, rateLimitHeaders, type StandardHeaders } from "../limits/headers.js";
 
 /** A value, or a promise of it. */
@@ -26,8 +27,8 @@ export interface LimitOptions<Request> {
   /** Returns true if a request should pass without being counted. */
   skip?: ((request: Request) => Awaitable<boolean>) | undefined;
   /**
-   * The body of the 429: a string, an object that is sent as JSON, or a function that returns either.
-   * `Rate limit exceeded` by default, as in the guide.
+   * The body of every denial, whatever its status: a string, an object that is sent as JSON, or a function that returns
+   * either. The default is a text that names the result's `reason`, such as `Rate limit exceeded`.
    */
   message?: Message | ((result: RateLimitResult, request: Request) => Awaitable<Message>) | undefined;
   /** Adds the `RateLimit` and `RateLimit-Policy` headers, as specified by this revision of the IETF draft. */
@@ -35,7 +36,7 @@ export interface LimitOptions<Request> {
 }
 
 /** The client whose request is counted. All requests with an undefined identifier share one counter. */
-export type Identifier = Awaitable<string | undefined>;
+export type Identifier = Awaitable<Id | null | undefined>;
 
 /** A response body: a string, or an object that is sent as JSON. */
 export type Message = string | object;
@@ -48,14 +49,27 @@ interface Verdict {
   readonly recheck: () => Promise<Verdict>;
 }
 
+/** The response to a denied request, apart from its headers. */
+interface Denial {
+  readonly status: 402 | 403 | 429;
+  readonly message: Message;
+}
+
+/** The default responses by `reason`. An outage is not a 503, for which a load balancer could eject the application. */
+const DENIALS = new Map<string | undefined, Denial>([
+  ["blocked", { status: 403, message: "Access blocked" }],
+  ["insufficient_credits", { status: 402, message: "Insufficient credits" }],
+  ["outage", { status: 429, message: "Rate limiter outage, try again shortly" }],
+]);
+const RATE_LIMITED: Denial = { status: 429, message: "Rate limit exceeded" };
 const OPTION_NAMES = ["client", "type", "limits", "cost", "identifier", "skip", "message", "standardHeaders"];
 
 /** The decisions of all middleware that a request has passed through, because they share one response. */
 const verdictsByRequest = new WeakMap<object, Verdict[]>();
 
 /**
- * Returns a function that checks a request, and returns the body of the 429 response if it is denied. That function
- * throws in the same cases as `client.check`.
+ * Returns a function that checks a request, and returns the response if it is denied. That function throws
+ * in the same cases as `client.check`.
  * @throws {TypeError} if an option is invalid.
  */
 export function createChecker<Request extends object>(
@@ -63,18 +77,20 @@ export function createChecker<Request extends object>(
   identifier: (request: Request) => Identifier,
 ) {
   rejectUnknownOptions(options, OPTION_NAMES);
-  const { type, limits, cost, skip, standardHeaders, message = "Rate limit exceeded" } = options;
+  const { type, limits, cost, skip, standardHeaders, message } = options;
   validateName("type", type);
   if (limits !== undefined && typeof limits !== "function") validateConfig(limits);
-  if (typeof identifier !== "function") throw new TypeError("identifier must be a function");
+  if (typeof identifier !== "function")
+    throw new TypeError("identifier must be a function that returns a request's id");
   for (const [name, option] of Object.entries({ cost, skip })) {
-    if (option !== undefined && typeof option !== "function") throw new TypeError(`${name} must be a function`);
+    if (option !== undefined && typeof option !== "function")
+      throw new TypeError(`${name} must be a function of the request`);
   }
-  if (!["string", "object", "function"].includes(typeof message)) {
+  if (!["undefined", "string", "object", "function"].includes(typeof message)) {
     throw new TypeError("message must be a string, an object or a function");
   }
   validateRevision(standardHeaders);
-  return async (request: Request, client: Client, ctx?: WaitUntil): Promise<{ message: Message } | undefined> => {
+  return async (request: Request, client: Client, ctx?: WaitUntil): Promise<Denial | undefined> => {
     if (await skip?.(request)) return undefined;
     const own = typeof limits === "function" ? await limits(request) : limits;
     const subject = (await identifier(request)) ?? "";
@@ -93,9 +109,22 @@ export function createChecker<Request extends object>(
     verdicts.push(verdict);
     verdictsByRequest.set(request, verdicts);
     if (verdict.result.allowed) return undefined;
-    const { result } = verdicts.reduce(selectStricter);
-    return { message: typeof message === "function" ? await message(result, request) : message };
+    const result = combineDenials(verdicts);
+    const denial = DENIALS.get(result.reason) ?? RATE_LIMITED;
+    if (message === undefined) return denial;
+    return { ...denial, message: typeof message === "function" ? await message(result, request) : message };
   };
+}
+
+/**
+ * Combines the decisions of all middleware as the cluster combines the limits of one check: the result has the longest
+ * wait, and a block or a lack of credits is its reason even if another limit makes the caller wait longer.
+ */
+function combineDenials(verdicts: readonly Verdict[]): RateLimitResult {
+  const { result } = verdicts.reduce(selectStricter);
+  const reasons = verdicts.map((verdict) => verdict.result.reason);
+  const reason = (["blocked", "insufficient_credits"] as const).find((one) => reasons.includes(one));
+  return reason === undefined ? result : { ...result, reason };
 }
 
 /**
