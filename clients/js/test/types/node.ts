@@ -92,6 +92,22 @@ export async function reserved(identifier: string): Promise<string | undefined> 
   await result.reservation.extend(5_000);
   return result.allowed ? result.reservation.run(async ({ id }) => id) : undefined;
 }
+export async function ordinaryValues(id: number | bigint | URL, time: Date): Promise<string | undefined> {
+  const account = { identifier: id, type: "chat" };
+  await client.charge({ ...account, time });
+  await client.check({ ...account, limits: { requests: 1, period: "month", anchorTime: time } });
+  const grant = await client.grant({ ...account, limit: "tokens", id, amount: 1, expiresTime: time });
+  await client.changeTerms({ ...account, block: { expiresTime: time }, overrides: { a: { expiresTime: time } } });
+  await client.changeTerms({ ...account, pendingPlan: { time }, billingPeriod: { anchorTime: time } });
+  await client.queryUsage({ identifier: id, startTime: time });
+  await client.log({ type: "t", action: "a", userId: id, tenant: null });
+  await client.readFeed({ start: "now", limit: 1, details: { order: 7n } });
+  rateLimit({ client, type: "api", identifier: () => id });
+  // @ts-expect-error A missing `await` is still a type error.
+  await client.check({ identifier: Promise.resolve("a"), type: "chat" });
+  const { entries } = await client.query({ userId: [id], exclude: { tenant: id }, endTime: time });
+  return entries[0]?.userId ?? grant.expiresTime?.toFixed() ?? grant.id;
+}
 export const commit = (id: string, tokens: number): Promise<void> => client.reservation(id).commit({ tokens });
 export const mine = rateLimit<SignedIn>({ client, type: "mine", identifier: (request) => request.user });
 // @ts-expect-error
