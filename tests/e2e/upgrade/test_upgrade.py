@@ -5,7 +5,6 @@ import gzip
 import json
 import time
 from datetime import UTC, datetime, timedelta
-from urllib.error import HTTPError
 
 import pytest
 
@@ -25,7 +24,11 @@ CAPS = [
     "plans put models capped tokens=100,soft,overage=50",
     "terms override models acme tokens=overage=400",
 ]
-# Both releases must print the same output for these commands, unless it contains a cap.
+CHECKS_WITH_OWN_LIMITS = [
+    "check mallory --type {type} --limit 1000/1h",
+    "check mallory --type {type} --limit 1000/1h --binding RATE_LIMITER --object shared",
+]
+# Both releases must print the same output for these commands.
 INSPECTIONS = [
     "policy list",
     "policy get models",
@@ -78,8 +81,7 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     with load:
         install(site, load, NEW, [3])
     check_before_switch(site, "upgraded")
-    check_confirmation_is_rejected(site, expired_job)
-    check_signed_download(site)
+    check_backups_are_signed(site)
 
     with load:
         install(site, load, OLD, NODES)
@@ -92,10 +94,10 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     check_earlier_jobs(site, sellers, jobs)
     check_confirmation(site, expired_job)
     check_caps(site, sellers)
+    check_blocks(site)
     site.assert_equal_state()
-    check_restore(site, NEW, "old.tar", "--accept-unverified")
+    check_restore(site, NEW, "old.tar")
     check_restore(site, OLD, "new.tar")
-    check_signed_scheduled_backup(site)
     check_evidence(site)
 
 
@@ -109,6 +111,7 @@ def open_shop(site, sellers):
     for seller in sellers:
         sign_up(site, seller.name, "pro", credits=20)
     sign_up(site, "acme", "pro", credits=1000)
+    site.run(OLD, "terms block models mallory")
     assert sellers[0].call("check", "acme", 400) == "allowed"
     assert close_period(site, "acme") == (100, 300, 0)
     site.run(OLD, f"usage acme --receipts {site.folder}/receipts-old")
@@ -173,8 +176,7 @@ def cause_faults(site, load, node):
 
 def check_before_switch(site, stage):
     assert site.read_versions() == {site.old_version}
-    check_caps_are_rejected(site)
-    check_dry_run_is_not_applied(site)
+    check_blocks_wait_for_switch(site)
     for line in INSPECTIONS:
         assert site.run(OLD, line).stdout == site.run(NEW, line).stdout, line
     releases = {node["id"]: node["release"] for node in site.read_status(NEW)["nodes"]}
@@ -183,28 +185,24 @@ def check_before_switch(site, stage):
     site.assert_equal_state()
 
 
-def check_caps_are_rejected(site):
-    for line in CAPS:
-        assert "overage" in site.run(OLD, line, codes=(2,)).stderr
-        for node in (1, 3):
-            error = site.run(NEW, line, codes=(3, 4), node=node).stderr
-            assert ("overage" if site.releases[node] is OLD else "not_yet_supported") in error
-    for path in ("/admin/policies", "/admin/policies/models/terms"):
-        assert "overage" not in site.fetch(1, path)
+def check_blocks_wait_for_switch(site):
+    for node in VOTERS:
+        error = site.run(NEW, "terms block signup mallory", codes=(4,), node=node).stderr
+        assert ("not_found" if site.releases[node] is OLD else "not_yet_supported") in error
+        for line in CHECKS_WITH_OWN_LIMITS:
+            site.run(NEW, line.format(type="models"), node=node)
 
 
-def check_dry_run_is_not_applied(site):
-    for node in (1, 3):
-        code = 4 if site.releases[node] is OLD else 0
-        site.run(NEW, "plans put models draft tokens=1 --dry-run", codes=(code,), node=node)
-    assert "draft" not in site.fetch(1, "/admin/policies")
-
-
-def check_confirmation_is_rejected(site, job):
-    with pytest.raises(HTTPError) as rejection:
-        site.fetch(1, f"/reservations/{job}/confirm", "POST")
-    assert json.load(rejection.value)["code"] == "not_yet_supported"
-    assert read_state(site, job) == "expired"
+def check_blocks(site):
+    """A block from before the upgrade now stops these checks, and so does one without a policy."""
+    site.run(OLD, "terms block signup mallory")
+    for release in (OLD, NEW):
+        assert "mallory" in site.run(release, "terms list signup").stdout
+        for line in CHECKS_WITH_OWN_LIMITS:
+            for type in ("models", "signup"):
+                assert "blocked" in site.run(release, line.format(type=type), codes=(1,)).stdout
+    site.run(OLD, "terms remove models mallory --block")
+    site.run(OLD, CHECKS_WITH_OWN_LIMITS[0].format(type="models"))
 
 
 def archive_entry(site, id):
@@ -311,37 +309,19 @@ def check_evidence(site):
             site.run(release, f"verify --trust-policy {site.folder}/keys {files}")
 
 
-def verify_backup(site, backup, codes=(0,)):
-    recovery_file = site.folder / "1/etc/recovery.toml"
-    return site.run(NEW, f"restore --check {backup} --recovery-file {recovery_file}", codes)
-
-
-def check_signed_download(site):
-    """The old command downloads and checks a backup that the new release has signed."""
+def check_backups_are_signed(site):
+    """Each release verifies the backups of both."""
     site.run(OLD, f"backup {site.folder}/new.tar")
-    site.run(OLD, f"restore --check {site.folder}/new.tar")
-    verify_backup(site, site.folder / "new.tar")
-    assert "--accept-unverified" in verify_backup(site, site.folder / "old.tar", (1,)).stderr
+    recovery_file = site.folder / "1/etc/recovery.toml"
+    for release in (OLD, NEW):
+        for backup in ("old.tar", "new.tar"):
+            site.run(release, f"restore --check {site.folder / backup} --recovery-file {recovery_file}")
 
 
-def check_signed_scheduled_backup(site):
-    """After the switch, a signed backup follows the unsigned ones. The old release can read it."""
-    backups = site.folder / "1/lib/backups"
-    # This node has the first turn, and checks the schedule when it starts.
-    site.stop(3)
-    site.start(3, NEW)
-    wait_for(
-        "the newest backup is signed",
-        lambda: verify_backup(site, backups, (0, 1)).returncode == 0,
-        interval_s=POLL_S,
-    )
-    site.run(OLD, f"restore --check {backups}")
-
-
-def check_restore(site, release, backup, *flags):
+def check_restore(site, release, backup):
     """Restores a backup from before the switch, when acme's jobs were still open."""
     options = f"--restore {site.folder / backup} --recovery-file {site.folder}/1/etc/recovery.toml"
-    with installed_cluster(1, "--drill", *options.split(), *flags, **release.settings) as drill:
+    with installed_cluster(1, "--drill", *options.split(), **release.settings) as drill:
         grants = json.loads(drill.run("grants", "list", "models", "acme", "--json"))["grants"]
         assert [grant["balance"] for grant in grants] == [700]
         usage = drill.run("usage", "acme", "--period-status", "closed", "--format", "ndjson")
