@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::error::{Result, require};
-use crate::limiter::{check_integer, check_name};
+use crate::limiter::check_name;
 use crate::outside::{self, NAME_BYTES_MAX};
 use crate::request::{Hedge, Request, json};
 use crate::response::Response;
@@ -36,7 +36,8 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 }
 
 pub(crate) fn ttl_ms(ttl: Duration) -> Result<u64> {
-    check_integer("ttl in ms", millis(ttl), 1..=TTL_MS_MAX).map(|()| millis(ttl))
+    let rule = format_args!("ttl must be from 1 ms to 24 hours, but is {ttl:?}");
+    require((1..=TTL_MS_MAX).contains(&millis(ttl)), rule).map(|()| millis(ttl))
 }
 
 /// The kind of items in a batch.

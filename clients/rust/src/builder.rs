@@ -78,7 +78,7 @@ impl Builder {
     }
 
     /// Sets the limits that [`Fallback::Local`] uses for a type whose policy this client has never seen in a response.
-    /// By default, such checks are denied.
+    /// Without them, a new client denies every check of a policy during an outage.
     pub fn fallback_limit(mut self, limits: impl IntoIterator<Item = Limit>) -> Self {
         self.fallback_limits = limits.into_iter().collect();
         self
@@ -141,7 +141,10 @@ impl Builder {
         let mut endpoints = Vec::new();
         for text in &self.connection.endpoints {
             let endpoint = parse_endpoint(text)?;
-            require(!endpoints.contains(&endpoint), "duplicate endpoint")?;
+            require(
+                !endpoints.contains(&endpoint),
+                format_args!("duplicate endpoint {endpoint}: list each node once"),
+            )?;
             endpoints.push(endpoint);
         }
         let token = self.connection.token.as_deref().map(validate_token).transpose()?;

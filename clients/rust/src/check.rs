@@ -61,7 +61,10 @@ impl<'a> Check<'a> {
     pub(crate) fn validate(&self) -> Result<()> {
         check_limits(&self.limits)?;
         let has_limits = !self.limits.is_empty() || self.type_.is_some();
-        require(has_limits, "a check needs a limit, or a type that has a policy")?;
+        require(
+            has_limits,
+            "a check needs a limit, or a type that has a policy: call Check::limits, or pass a type to Check::new",
+        )?;
         api::check_type(self.type_)
     }
 }

@@ -102,7 +102,8 @@ impl Client {
     /// [`crate::ErrorKind::Argument`] if the variable is missing or invalid.
     pub fn from_env() -> Result<Self> {
         let url = std::env::var("TALLYKEEP_URL");
-        Self::from_url(&url.map_err(|_| Error::argument("TALLYKEEP_URL is not set"))?)
+        let message = "TALLYKEEP_URL is not set: set it to a connection string, such as tallykeep://127.0.0.1:7001";
+        Self::from_url(&url.map_err(|_| Error::argument(message))?)
     }
 
     /// Replaces the API token of this client and its clones. A request that was already sent keeps the old token.
@@ -231,7 +232,9 @@ impl Client {
     /// Repeats a denied check or reservation at its retry times, for as long as this clone may wait.
     async fn wait_for_turn(&self, group: Group<'_>) -> Result<Reserved> {
         let may_wait = self.key.is_none();
-        require(may_wait || self.wait.is_zero(), "a call with an idempotency key cannot wait")?;
+        let rule =
+            "a call with an idempotency key cannot wait: remove with_wait or with_idempotency_key";
+        require(may_wait || self.wait.is_zero(), rule)?;
         let began = Instant::now();
         loop {
             let sent_at = Instant::now();
@@ -292,7 +295,9 @@ impl Client {
                     bills.for_each(|(usage, _)| usage.report(&self.calls, &Handle::current()));
                     return Ok(Reserved { decision, reservation: None });
                 };
-                let location = Location::Fallback { key, bills: bills.collect(), bill_after };
+                let names = local.list_reserved_names(group.checks);
+                let location =
+                    Location::Fallback { key, names, bills: bills.collect(), bill_after };
                 let reservation = Some(Reservation::new(&self.calls, location));
                 Ok(Reserved { decision, reservation })
             }
@@ -450,9 +455,13 @@ impl Client {
         type_: &str,
         mut change: Value,
     ) -> Result<Value> {
-        let fields =
-            change.as_object_mut().ok_or_else(|| Error::argument("change must be an object"))?;
-        fields.insert("type".to_owned(), type_.into());
+        require(change.is_object(), r#"change must be an object, such as json!({"plan": "pro"})"#)?;
+        for (name, argument) in [("identifier", identifier), ("type", type_)] {
+            let rule =
+                format_args!("change has another {name} than the call: remove it from change");
+            require(change.get(name).is_none_or(|value| value == argument), rule)?;
+        }
+        change["type"] = type_.into();
         self.call(&self.calls.api.post(&["terms"], identifier, change)?).await?.json()
     }
 

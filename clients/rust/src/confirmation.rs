@@ -101,6 +101,7 @@ pub(crate) async fn renew_or_readmit(
     let denial = denial.or_else(|error| match error.code() {
         Some("not_found" | NOT_YET_SUPPORTED) => Ok(Decision::deny(now_ms)),
         Some("cost_exceeds_limit" | "unknown_limit") => {
+            calls.local.warn_of_cost(&[], &error);
             Ok(Decision::deny_forever(Reason::RateLimited, now_ms))
         }
         // No fallback applies to a full quota, because the hold is known to have ended.

@@ -1,20 +1,23 @@
 //! Decides checks locally during an outage, and caches the policies that this requires.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 use std::slice;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Instant, UNIX_EPOCH};
 
 use serde::Deserialize;
+use serde_json::json;
 use uuid::Uuid;
 
 use crate::api::millis;
 use crate::check::{Check, Group};
 use crate::counts::Counts;
 use crate::error::{Error, Result};
-use crate::limiter::{Cost, Decision, Limit, Reason};
+use crate::limiter::{Cost, Decision, Limit, Reason, parse_listed_limits};
 use crate::lock;
+use crate::outside::sanitize_name;
 use crate::report::Usage;
 
 /// Maximum number of cached policies. It applies separately to types with their plans, and to identifiers with terms.
@@ -28,7 +31,8 @@ pub(crate) type Bill = (Usage, Vec<String>);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fallback {
     /// The client counts requests itself, with the same limits. A flood gets at most one extra limit's worth per
-    /// window.
+    /// window. A check whose policy the client has not cached is denied, unless
+    /// [`fallback_limit`](crate::Builder::fallback_limit) is set.
     #[default]
     Local,
     /// Every request is allowed, even during a flood.
@@ -47,6 +51,7 @@ struct Policy {
     identifier: Option<String>,
     plan: Option<String>,
     /// Omitted for an identifier that has the limits of its `plan`, or else of its type.
+    #[serde(default, deserialize_with = "parse_listed_limits")]
     limits: Option<Vec<Limit>>,
     #[serde(rename = "expiresTime")]
     expires_ms: Option<u64>,
@@ -148,12 +153,21 @@ impl FallbackLimiter {
 
     /// Denies a group with a cost that can never be allowed.
     pub(crate) fn deny_cost(&self, group: &Group<'_>, reason: &Error) -> Decision {
-        let now_ms = self.now_ms();
-        if is_log_due(&mut lock(&self.memory).next_cost_log_ms, now_ms) {
-            log::warn!("a check is denied because of its cost: {reason}");
-        }
-        let denial = Decision::deny_forever(Reason::RateLimited, now_ms);
+        self.warn_of_cost(group.checks, reason);
+        let denial = Decision::deny_forever(Reason::RateLimited, self.now_ms());
         Decision::combine(vec![denial; group.checks.len()], group.is_list)
+    }
+
+    /// Logs why the cost of one of `checks` can never be allowed. The checks of a queued job are not known.
+    pub(crate) fn warn_of_cost(&self, checks: &[Check<'_>], reason: &impl Display) {
+        if is_log_due(&mut lock(&self.memory).next_cost_log_ms, self.now_ms()) {
+            let describe = |one: &Check<'_>| {
+                format!(" (type {}, cost {})", json!(one.type_), one.cost.describe())
+            };
+            let checks: String = checks.iter().map(describe).collect();
+            let reason = reason.to_string();
+            log::warn!("a check is denied because of its cost{checks}: {}", sanitize_name(&reason));
+        }
     }
 
     /// Decides a group that got `error` instead of a decision. Also returns the key of the reservation, if one is made.
@@ -172,17 +186,14 @@ impl FallbackLimiter {
         let checks = group.checks.iter();
         let checks: Vec<_> =
             checks.map(|check| (check, applied(check).unwrap_or(&self.fallback_limits))).collect();
-        let is_too_high = |(check, limits): &(&Check<'_>, &[Limit])| {
-            limits
-                .iter()
-                .any(|one| is_hard(one) && check.cost.for_limit(one) > one.capacity().max(1))
-        };
+        let excess = checks.iter().find_map(|(check, limits)| explain_excess(&check.cost, limits));
+        let unknown = group.checks.iter().find_map(|check| memory.find_unknown_name(check));
         let id = group.expiry.map(|_| Uuid::now_v7().to_string());
         let deny = || vec![Decision::deny(now_ms); checks.len()];
         let mut results = match self.fallback {
-            _ if checks.iter().any(is_too_high) => deny(),
+            _ if excess.is_some() => deny(),
             Fallback::Fail => return Err(error),
-            _ if group.checks.iter().any(|check| memory.has_unknown_name(check)) => deny(),
+            _ if unknown.is_some() => deny(),
             Fallback::Allow => checks.iter().map(|one| Decision::allow(one.1, now_ms)).collect(),
             Fallback::Local
                 if !is_excess && checks.iter().all(|(_, limits)| !limits.is_empty()) =>
@@ -203,6 +214,9 @@ impl FallbackLimiter {
         }
         drop(memory);
         self.warn(&error);
+        if let Some(reason) = excess.or(unknown.map(|name| format!("there is no limit {name:?}"))) {
+            self.warn_of_cost(group.checks, &reason);
+        }
         let reservation_id = if is_allowed { id } else { None };
         Ok((Decision::combine(results, group.is_list), reservation_id))
     }
@@ -210,8 +224,26 @@ impl FallbackLimiter {
     /// Logs that the cluster has returned `error` instead of a decision.
     pub(crate) fn warn(&self, error: &Error) {
         if is_log_due(&mut lock(&self.memory).next_fallback_log_ms, self.now_ms()) {
-            log::warn!("checks are decided by the fallback {:?}: {error}", self.fallback);
+            let advice = if self.fallback == Fallback::Local && self.fallback_limits.is_empty() {
+                ". Until fallback_limit is set, every check is denied if its policy is not cached, as in a new client"
+            } else {
+                ""
+            };
+            log::warn!("checks are decided by the fallback {:?}: {error}{advice}", self.fallback);
         }
+    }
+
+    /// Returns the names that the commit of `checks` may have (rule 13 of `counting.md`), if their limits are known.
+    pub(crate) fn list_reserved_names(&self, checks: &[Check<'_>]) -> Option<Vec<String>> {
+        let memory = lock(&self.memory);
+        let mut names = Vec::new();
+        for check in checks {
+            let limits = memory.find_applied_limits(check, self.now_ms())?.iter();
+            let reserved =
+                limits.filter(|one| !one.metered || check.cost.explicit_for(one).is_some());
+            names.extend(reserved.filter_map(|one| one.name.clone()));
+        }
+        Some(names)
     }
 
     /// Returns the bill for a check, unless it is known to be unmetered.
@@ -228,7 +260,7 @@ impl FallbackLimiter {
         // Unlike `now_ms`, the system clock is still right after the machine was suspended.
         let time_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let identifier = check.identifier.to_string();
-        let usage = Usage { type_, identifier, time_s, cost: check.cost.clone() };
+        let usage = Usage { type_, identifier, time_s, cost: check.cost.clone(), estimate: None };
         let limits = limits.unwrap_or(&self.fallback_limits);
         let metered = limits.iter().filter(|one| one.metered).filter_map(|one| one.name.clone());
         Some((usage, metered.collect()))
@@ -266,17 +298,26 @@ impl PolicyCache {
         let is_denied_at =
             |at_ms| self.find_applied_limits(check, at_ms).unwrap_or_default().iter().any(denies);
         // A block or an override may end.
-        self.has_unknown_name(check) || (is_denied_at(now_ms) && is_denied_at(u64::MAX))
+        self.find_unknown_name(check).is_some() || (is_denied_at(now_ms) && is_denied_at(u64::MAX))
     }
 
-    /// Returns true if the cost names a limit that the cluster would not recognize. Terms never add or remove a limit.
-    /// Returns false if the policy is not cached.
-    fn has_unknown_name(&self, check: &Check<'_>) -> bool {
-        let Cost::ByName(costs) = &check.cost else { return false };
+    /// Returns a name in the cost that the cluster would not recognize. Terms never add or remove a limit. Returns
+    /// `None` if the policy is not cached.
+    fn find_unknown_name<'a>(&self, check: &'a Check<'_>) -> Option<&'a String> {
+        let Cost::ByName(costs) = &check.cost else { return None };
         let own = Some(check.limits.as_slice()).filter(|limits| !limits.is_empty());
-        let Some(known) = own.or_else(|| self.find_plan_limits(check, None)) else { return false };
-        !costs.keys().all(|name| known.iter().any(|limit| limit.name.as_ref() == Some(name)))
+        let known = own.or_else(|| self.find_plan_limits(check, None))?;
+        costs.keys().find(|name| !known.iter().any(|limit| limit.name.as_ref() == Some(name)))
     }
+}
+
+/// Returns a sentence that names the limit which can never allow `cost`, if there is one.
+fn explain_excess(cost: &Cost, limits: &[Limit]) -> Option<String> {
+    let is_exceeded = |one: &&Limit| is_hard(one) && cost.for_limit(one) > one.capacity().max(1);
+    let limit = limits.iter().find(is_exceeded)?;
+    let name = limit.name.as_ref().map_or("without a name".to_owned(), |name| format!("{name:?}"));
+    let (cost, capacity) = (cost.for_limit(limit), limit.capacity());
+    Some(format!("the cost {cost} exceeds the limit {name}, which allows {capacity} at once"))
 }
 
 /// Returns true if no cost above the limit is ever allowed. Credits may cover one above a metered allowance.

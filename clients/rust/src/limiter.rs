@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::iter::{Once, once};
 use std::ops::RangeInclusive;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
+use serde_json::{Map, Value, json};
 
 use crate::error::{Error, Result, require};
+use crate::outside::sanitize_name;
 
 pub(crate) const REQUESTS_MAX: u64 = (1 << 53) - 1;
 const WINDOW_MS_MAX: u64 = 400 * 24 * 60 * 60 * 1000;
@@ -17,10 +19,27 @@ const LIMITS_MAX: usize = 8;
 const LIMIT_NAME_BYTES_MAX: usize = 64;
 /// The longest wait that the fallback states, because the cluster may be back at any moment.
 const OUTAGE_WAIT_MS: u64 = 1_000;
+/// The fields of a serialized [`Limit`].
+const LIMIT_FIELDS: [&str; 11] = [
+    "requests",
+    "windowMs",
+    "period",
+    "timeZone",
+    "anchorDay",
+    "anchorTime",
+    "metered",
+    "soft",
+    "algorithm",
+    "burst",
+    "name",
+];
 
 /// A rate limit: how many requests are allowed in a time window.
+///
+/// It is deserialized with the field names of the HTTP API, as in `{"requests": 100, "windowMs": 60000}`. Any other
+/// field is an error that lists the known ones, so that a mistake in a configuration file cannot change the limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Limit {
     /// Requests that are allowed in `window_ms`: 0 to 2^53-1; 0 allows none.
     pub requests: u64,
@@ -106,6 +125,18 @@ fn or_default<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
+/// Deserializes the limits in a response. Unknown fields are ignored, because a policy has more than a [`Limit`].
+pub(crate) fn parse_listed_limits<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> std::result::Result<Option<Vec<Limit>>, D::Error> {
+    let parse = |mut fields: Map<String, Value>| {
+        fields.retain(|name, _| LIMIT_FIELDS.contains(&name.as_str()));
+        Limit::deserialize(fields).map_err(de::Error::custom)
+    };
+    let listed = Option::<Vec<_>>::deserialize(deserializer)?;
+    listed.map(|limits| limits.into_iter().map(parse).collect()).transpose()
+}
+
 impl Limit {
     /// A limit of `requests` in a fixed window of `window_ms`, without a name.
     pub const fn new(requests: u64, window_ms: u64) -> Self {
@@ -143,11 +174,17 @@ impl Limit {
 
     fn validate(&self) -> Result<()> {
         check_integer("requests", self.requests, 0..=REQUESTS_MAX)?;
-        require(self.algorithm != Algorithm::Other, "the algorithm is unknown")?;
-        require(self.period != Some(Period::Other), "the period is unknown")?;
-        let has_window = self.period.is_none() && self.algorithm != Algorithm::Concurrency;
-        let range = if has_window { 1..=WINDOW_MS_MAX } else { 0..=0 };
-        check_integer("window_ms", self.window_ms, range)?;
+        let rule = "algorithm must be fixed-window, sliding-window, token-bucket or concurrency";
+        require(self.algorithm != Algorithm::Other, rule)?;
+        require(self.period != Some(Period::Other), "period must be day, week, month or year")?;
+        if self.period.is_none() && self.algorithm != Algorithm::Concurrency {
+            check_integer("window_ms", self.window_ms, 1..=WINDOW_MS_MAX)?;
+        } else {
+            require(
+                self.window_ms == 0,
+                "window_ms must be 0 with a period or Algorithm::Concurrency",
+            )?;
+        }
         if let Some(burst) = self.burst {
             check_integer("burst", burst, 1..=REQUESTS_MAX)?;
             let is_bucket = self.algorithm == Algorithm::TokenBucket;
@@ -258,6 +295,17 @@ impl Cost {
             }
             (_, later) => later,
         }
+    }
+
+    /// Returns one cost for each name. A plain number has no names.
+    pub(crate) fn split(&self) -> Vec<Self> {
+        let Self::ByName(costs) = self else { return Vec::new() };
+        costs.iter().map(|(name, cost)| [(name.as_str(), *cost)].into()).collect()
+    }
+
+    /// Returns the cost as JSON for a log line. It is escaped and bounded, because it may be untrusted input.
+    pub(crate) fn describe(&self) -> String {
+        sanitize_name(&json!(self).to_string()).into_owned()
     }
 
     pub(crate) fn amounts(&mut self) -> Box<dyn Iterator<Item = &mut u64> + '_> {

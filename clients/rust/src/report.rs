@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -11,8 +12,11 @@ use tokio::sync::watch;
 use crate::api::Kind;
 use crate::background::PendingItem;
 use crate::calls::Calls;
+use crate::error::Error;
 use crate::limiter::{Cost, REQUESTS_MAX};
 use crate::lock;
+use crate::outside::sanitize_name;
+use crate::response::Response;
 use crate::settlement::SETTLEMENT_TARGET;
 
 /// The `log` target of usage that could not be billed.
@@ -30,19 +34,21 @@ pub(crate) struct Usage {
     /// Periods begin at whole seconds, so a finer time would only prevent summing.
     pub(crate) time_s: u64,
     pub(crate) cost: Cost,
+    /// The reserved cost, if the names in `cost` may be wrong. It is billed if the cluster knows none of them.
+    pub(crate) estimate: Option<u64>,
 }
 
 #[derive(Default)]
 pub(crate) struct Reports {
     /// The sums that are not queued yet. A key has the cost 0, so that only the cost's names distinguish keys.
-    open: Mutex<HashMap<Usage, Cost>>,
+    open: Mutex<HashMap<Usage, Usage>>,
     /// Each sum holds one receiver until it is acknowledged or logged.
     pub(crate) pending: watch::Sender<()>,
 }
 
 impl Usage {
     fn to_charge(&self) -> Value {
-        let Self { type_, identifier, time_s, cost } = self;
+        let Self { type_, identifier, time_s, cost, .. } = self;
         json!({"type": type_, "identifier": identifier, "time": time_s * 1000, "cost": cost})
     }
 
@@ -50,27 +56,69 @@ impl Usage {
         PendingItem(Kind::Reports, Some(self.to_charge().to_string().into()))
     }
 
+    fn amounts(&mut self) -> impl Iterator<Item = &mut u64> {
+        self.cost.amounts().chain(&mut self.estimate)
+    }
+
+    /// Sends the usage with a charge for each name, so that a wrong name does not make the other ones free.
+    async fn send_by_name(self, calls: Arc<Calls>, estimate: u64) {
+        let to_item = |cost: &Cost| Self { cost: cost.clone(), ..self.clone() }.into_item();
+        let find_rejection = |response: &Response| match response.error_for_status() {
+            Err(error) if error.code() == Some("unknown_limit") => Ok(Some(error)),
+            result => result.map(|()| None),
+        };
+        let parts = self.cost.split();
+        let charges = parts.iter().map(|part| to_item(part).send(calls.clone(), find_rejection));
+        let (mut billed, mut rejected, mut reason) = (Vec::new(), Vec::new(), None);
+        for (part, result) in parts.iter().zip(join_all(charges).await) {
+            // An undelivered charge has been logged already.
+            let Some(rejection) = result else { continue };
+            if rejection.is_some() { &mut rejected } else { &mut billed }.push(part.clone());
+            reason = reason.or(rejection);
+        }
+        let Some(reason) = reason else { return };
+        if rejected == parts && estimate > 0 {
+            let sent = to_item(&estimate.into()).send(calls, Response::error_for_status).await;
+            billed.extend(sent.map(|()| estimate.into()));
+        }
+        let subject = format!("{:?} (type {:?}) in an outage", self.identifier, self.type_);
+        log_partial_bill(&subject, &describe_parts(&billed), &rejected, &reason);
+    }
+
     /// Adds the usage to its sum, which a task sends.
     pub(crate) fn report(mut self, calls: &Arc<Calls>, runtime: &Handle) {
         let mut key = self.clone();
-        key.cost.amounts().for_each(|amount| *amount = 0);
+        key.amounts().for_each(|amount| *amount = 0);
         if key == self {
             return;
         }
         let mut open = lock(&calls.reports.open);
         if let Some(sum) = open.get_mut(&key) {
-            let pairs = sum.amounts().zip(self.cost.amounts());
+            let pairs = sum.amounts().zip(self.amounts());
             pairs.for_each(|(sum, amount)| *sum = REQUESTS_MAX.min(*sum + *amount));
         } else if calls.reports.pending.receiver_count() >= UNREPORTED_MAX {
             drop((open, self.into_item()));
         } else {
-            open.insert(key.clone(), self.cost);
+            open.insert(key.clone(), self);
             // A runtime that is shutting down drops the task at once, which needs the lock.
             drop(open);
             let sum = OpenSum(Arc::clone(calls), Some(key));
             runtime.spawn(sum.send(calls.reports.pending.subscribe()));
         }
     }
+}
+
+/// Logs that the parts `rejected` of a cost are not billed. The line is never throttled, because each is a lost bill.
+pub(crate) fn log_partial_bill(subject: &str, billed: &str, rejected: &[Cost], reason: &Error) {
+    let (rejected, reason) = (describe_parts(rejected), reason.to_string());
+    log::error!(
+        "a recorded cost was rejected for {subject}. Billed: {billed}. Not billed: {rejected}. Reason: {}",
+        sanitize_name(&reason)
+    );
+}
+
+fn describe_parts(parts: &[Cost]) -> String {
+    parts.iter().cloned().reduce(Cost::merge).map_or("nothing".to_owned(), |cost| cost.describe())
 }
 
 /// Usage whose orphan the cluster may bill. Dropping it writes it to the application's log, which also happens if the
@@ -94,19 +142,23 @@ impl Drop for UsageInDoubt {
 struct OpenSum(Arc<Calls>, Option<Usage>);
 
 impl OpenSum {
-    fn close(&mut self) -> Option<PendingItem> {
-        let (key, cost) = lock(&self.0.reports.open).remove_entry(&self.1.take()?)?;
-        Some(Usage { cost, ..key }.into_item())
+    fn close(&mut self) -> Option<Usage> {
+        lock(&self.0.reports.open).remove(&self.1.take()?)
     }
 
     async fn send(mut self, mut flushes: watch::Receiver<()>) -> Option<()> {
         let _ = tokio::time::timeout(SUM_TIME, flushes.changed()).await;
-        self.close()?.send(Arc::clone(&self.0), |response| response.error_for_status()).await
+        let (usage, calls) = (self.close()?, Arc::clone(&self.0));
+        if let Some(estimate) = usage.estimate {
+            usage.send_by_name(calls, estimate).await;
+            return Some(());
+        }
+        usage.into_item().send(calls, Response::error_for_status).await
     }
 }
 
 impl Drop for OpenSum {
     fn drop(&mut self) {
-        self.close();
+        drop(self.close().map(Usage::into_item));
     }
 }

@@ -42,6 +42,10 @@ pub struct Reserved {
 /// cost names them, and otherwise the reserved cost. So a failed call frees its slot, bills only what it has recorded,
 /// and still counts as a request.
 ///
+/// If a recorded cost is rejected, after a drop or in `commit(None)`, the client commits again without the names that
+/// were not reserved, and logs an error that says what was billed. If no name remains, or the node does not list them,
+/// it commits as if nothing had been recorded.
+///
 /// The drop never blocks, and works on any thread. A task sends the commit, so call
 /// [`Client::flush`](crate::Client::flush) before the runtime shuts down.
 ///
@@ -69,8 +73,14 @@ pub(crate) enum Location {
     /// In the cluster, under this id.
     Cluster(String),
     /// In the fallback's counts, under `key`. The handle owns the bills, so that they outlast the ttl. With
-    /// `bill_after`, they are reported only once the cluster's copy of the reservation is released.
-    Fallback { key: String, bills: Vec<Bill>, bill_after: Option<Released> },
+    /// `bill_after`, they are reported only once the cluster's copy of the reservation is released. `names`
+    /// are the limits that a commit may name, unless a policy is not cached.
+    Fallback {
+        key: String,
+        names: Option<Vec<String>>,
+        bills: Vec<Bill>,
+        bill_after: Option<Released>,
+    },
     /// A fallback made the reservation, and only its id is left.
     Lost,
 }
@@ -178,15 +188,20 @@ impl Reservation {
     /// # Errors
     /// Any [`crate::ErrorKind`]; `reservation_settled` if it was released, or committed with another cost;
     /// `unknown_limit` if the cost names a limit that was not reserved, not even with 0; `invalid_field` if the cost is
-    /// a number other than 0, and metered limits were reserved with different costs. A rejected cost leaves the
-    /// cluster's reservation open. After `unknown_reservation`, it may be billed already. A handle made from the id
-    /// `local` fails with [`crate::ErrorKind::Argument`]. After an outage error, the client resends up to 100,000
-    /// settlements in the background until the cluster responds.
+    /// a number other than 0, and metered limits were reserved with different costs. A rejected `cost` leaves the
+    /// cluster's reservation open. Without a `cost`, a rejected recorded cost is an error too, but the
+    /// [rest of it](Reservation) is committed.
+    ///
+    /// After `unknown_reservation`, the reservation may be billed already. A handle made from the id `local` fails with
+    /// [`crate::ErrorKind::Argument`]. After an outage error, the client resends up to 100,000 settlements in the
+    /// background until the cluster responds.
     pub fn commit(mut self, cost: impl Into<Option<Cost>>) -> impl Future<Output = Result<()>> {
-        if let Some(cost) = cost.into() {
+        let cost = cost.into();
+        let may_amend = cost.is_none();
+        if let Some(cost) = cost {
             self.record(cost);
         }
-        self.settle(if self.is_attempt { Action::CommitAttempt } else { Action::Commit })
+        self.settle(if self.is_attempt { Action::CommitAttempt } else { Action::Commit }, may_amend)
     }
 
     /// Refunds everything that the reservation has counted. The release is sent like a [commit](Self::commit).
@@ -195,7 +210,7 @@ impl Reservation {
     /// Any [`crate::ErrorKind`]; `reservation_settled` if it was committed.
     pub fn release(mut self) -> impl Future<Output = Result<()>> {
         self.recorded = None;
-        self.settle(Action::Release)
+        self.settle(Action::Release, false)
     }
 
     /// Sets the reservation to expire `ttl` from now: 1 ms to a day.
@@ -212,10 +227,14 @@ impl Reservation {
     }
 
     /// Starts the settlement, and returns a future of its result.
-    fn settle(&mut self, action: Action) -> impl Future<Output = Result<()>> + use<> {
+    fn settle(
+        &mut self,
+        action: Action,
+        may_amend: bool,
+    ) -> impl Future<Output = Result<()>> + use<> {
         self.on_drop = None;
         let (cost, reserved) = (self.recorded.take(), std::mem::take(&mut self.reserved));
-        let settlement = Settlement::new(self.location.clone(), action, cost, reserved);
+        let settlement = Settlement::new(self.location.clone(), action, cost, reserved, may_amend);
         let calls = Arc::clone(&self.calls);
         // The current runtime is preferred, because the reservation's own may be idle or gone.
         let started = match Handle::try_current().ok().or(self.runtime.take()) {
@@ -233,7 +252,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if let Some(action) = self.on_drop {
-            drop(self.settle(action));
+            drop(self.settle(action, true));
         }
     }
 }

@@ -5,6 +5,7 @@ use reqwest::StatusCode;
 use reqwest::header::HeaderMap;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 
 use crate::error::{Error, Result};
 use crate::fallback::Policies;
@@ -89,6 +90,13 @@ impl Response {
             reservation: Option<String>,
         }
         self.parse_body::<Reserved>().ok()?.reservation
+    }
+
+    /// Returns the names in the cost of a rejected commit that were not reserved. A node of 0.4.0 lists none.
+    pub(crate) fn unknown_limits(&self) -> Vec<String> {
+        let mut problem: Value = self.parse_body().unwrap_or_default();
+        let names = problem.get_mut("unknownLimits").map(Value::take).unwrap_or_default();
+        serde_json::from_value(names).unwrap_or_default()
     }
 
     /// Returns true if the body contains a limiter's decision. This distinguishes a denial from a 429 of a token's or a

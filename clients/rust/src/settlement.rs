@@ -18,14 +18,13 @@ use crate::error::{Error, Result};
 use crate::fallback::Bill;
 use crate::limiter::Cost;
 use crate::orphan::Released;
-use crate::report::{USAGE_TARGET, Usage, UsageInDoubt};
+use crate::report::{USAGE_TARGET, Usage, UsageInDoubt, log_partial_bill};
 use crate::request::json;
 use crate::reservation::Location;
 
 /// The `log` target of the details of reservations that could not be settled.
 pub(crate) const SETTLEMENT_TARGET: &str = "tallykeep::settlement";
-const LOST_MESSAGE: &str =
-    "the fallback made this reservation during an outage, so it cannot be billed by its id";
+const LOST_MESSAGE: &str = "the fallback made this reservation during an outage, so it cannot be billed by its id: call charge instead";
 
 /// How a reservation ends.
 #[derive(Clone, Copy, PartialEq)]
@@ -61,6 +60,10 @@ pub(crate) struct Settlement {
     action: Action,
     cost: Option<Cost>,
     reserved: Vec<Estimate>,
+    /// Whether the cost was only recorded, so that a rejected part of it is left out.
+    may_amend: bool,
+    /// The parts that were left out of the cost, and the first reason.
+    rejected: Option<(Vec<Cost>, Error)>,
     /// The result of the last attempt.
     result: Option<Result<()>>,
     may_be_billed: bool,
@@ -72,8 +75,18 @@ impl Settlement {
         action: Action,
         cost: Option<Cost>,
         reserved: Vec<Estimate>,
+        may_amend: bool,
     ) -> Self {
-        Self { location, action, cost, reserved, result: None, may_be_billed: false }
+        Self {
+            location,
+            action,
+            cost,
+            reserved,
+            may_amend,
+            rejected: None,
+            result: None,
+            may_be_billed: false,
+        }
     }
 
     /// Applies the settlement locally, or starts the task that sends it. Returns the channel of the first result.
@@ -83,19 +96,27 @@ impl Settlement {
         runtime: &Handle,
     ) -> oneshot::Receiver<Result<()>> {
         let (sender, receiver) = oneshot::channel();
+        while self.may_amend
+            && let Some(cost) = &self.cost
+            && let Err(error) = self.validate_locally(cost)
+        {
+            let invalid =
+                cost.split().into_iter().filter(|part| self.validate_locally(part).is_err());
+            self.amend(error, invalid.collect());
+        }
         let result = match (self.validate(calls), &self.location) {
             (Err(error), _) => Err(error),
             (_, Location::Cluster(_)) => {
                 calls.spawn_delivery(runtime, self.send(Arc::clone(calls), sender));
                 return receiver;
             }
-            (_, Location::Fallback { key, bills, bill_after }) => self
+            (_, Location::Fallback { key, bills, bill_after, .. }) => self
                 .apply(calls, key, bills)
                 .map(|usage| report(calls, runtime, usage, bill_after.clone())),
             (_, Location::Lost) if self.action == Action::Release => Ok(()),
             (_, Location::Lost) => Err(Error::argument(LOST_MESSAGE)),
         };
-        sender.send(result.clone()).expect("the receiver is in scope");
+        sender.send(self.to_reply(&result)).expect("the receiver is in scope");
         self.result = Some(result);
         receiver
     }
@@ -103,6 +124,34 @@ impl Settlement {
     fn validate(&self, calls: &Calls) -> Result<()> {
         calls.check_process()?;
         self.cost.iter().try_for_each(|cost| cost.validate("cost").and(cost.validate_names()))
+    }
+
+    /// Rejects a cost if the client knows that the cluster would.
+    fn validate_locally(&self, cost: &Cost) -> Result<()> {
+        cost.validate("cost").and(cost.validate_names())?;
+        let Location::Fallback { names, bills, .. } = &self.location else { return Ok(()) };
+        // Nobody can repeat a local commit, so an explicit one still bills the rest of a cost with a misspelt name.
+        validate_commit(names.as_deref().filter(|_| self.may_amend), bills, cost)
+    }
+
+    /// Leaves the rejected `parts` out of the cost, or the whole cost if there are none.
+    fn amend(&mut self, reason: Error, mut parts: Vec<Cost>) {
+        let Some(cost) = self.cost.take() else { return };
+        if parts.is_empty() {
+            parts.push(cost);
+        } else {
+            self.cost =
+                cost.split().into_iter().filter(|one| !parts.contains(one)).reduce(Cost::merge);
+        }
+        self.rejected.get_or_insert((Vec::new(), reason)).0.extend(parts);
+    }
+
+    /// Returns the result for the caller of `commit`, who must learn of a rejected cost even if the rest is billed.
+    fn to_reply(&self, result: &Result<()>) -> Result<()> {
+        match (result, &self.rejected) {
+            (Ok(()), Some((_, reason))) => Err(reason.clone().with_unknown_outcome(true)),
+            _ => result.clone(),
+        }
     }
 
     /// Settles a reservation of the fallback, and returns the usage to report.
@@ -113,12 +162,17 @@ impl Settlement {
         let actual = self.compute_actual_cost(stated.clone(), &metered);
         // The handle is gone, so even a commit that is rejected must free the slot.
         calls.local.counts().settle(key, actual.as_ref(), calls.local.now_ms());
-        stated.iter().try_for_each(|stated| validate_commit(bills, stated))?;
+        stated.iter().try_for_each(|stated| self.validate_locally(stated))?;
+        let are_names_known = matches!(self.location, Location::Fallback { names: Some(_), .. });
         let mut billed = Vec::new();
         for (mut usage, metered) in bills.iter().cloned() {
             // Failed work bills only its recorded cost, even if the names of its metered limits are unknown.
             if self.action == Action::CommitFailed {
                 usage.cost.amounts().for_each(|amount| *amount = 0);
+            }
+            // Neither a policy nor the reserved cost confirms these names, so the charge may be rejected.
+            if let (Cost::All(reserved), Some(Cost::ByName(_))) = (&usage.cost, &stated) {
+                usage.estimate = Some(*reserved).filter(|_| !are_names_known);
             }
             let cost = match &stated {
                 Some(actual) => usage.cost.settle(actual, &metered),
@@ -153,21 +207,42 @@ impl Settlement {
     /// Sends the settlement, and gives the result to `caller`. It is resent for as long as an outage lasts, because the
     /// bill would otherwise be wrong.
     async fn send(mut self, calls: Arc<Calls>, caller: oneshot::Sender<Result<()>>) {
-        let mut result = self.send_once(&calls).await;
+        let mut result = self.send_and_amend(&calls).await;
         // The caller may have dropped its future.
-        let _ = caller.send(result.clone());
+        let _ = caller.send(self.to_reply(&result));
         let Ok(_permit) = calls.resent_settlements.try_acquire() else { return };
         while result.is_err_and(|error| error.is_outage()) {
             sleep(RESEND_PAUSE).await;
-            result = self.send_once(&calls).await;
+            result = self.send_and_amend(&calls).await;
         }
     }
 
-    async fn send_once(&mut self, calls: &Arc<Calls>) -> Result<()> {
+    /// Sends the settlement, and again at once if a recorded cost is rejected. Each rejection shortens the cost.
+    async fn send_and_amend(&mut self, calls: &Arc<Calls>) -> Result<()> {
+        loop {
+            let (result, unknown) = self.send_once(calls).await;
+            match (result, &self.cost) {
+                (Err(error), Some(cost))
+                    if self.may_amend
+                        && matches!(error.code(), Some("unknown_limit" | "invalid_field")) =>
+                {
+                    let is_unknown =
+                        |part: &Cost| unknown.iter().any(|name| part.get(name).is_some());
+                    self.amend(error, cost.split().into_iter().filter(is_unknown).collect());
+                }
+                (result, _) => return result,
+            }
+        }
+    }
+
+    /// Returns the result of one attempt, and the names in the cost that the node has rejected.
+    async fn send_once(&mut self, calls: &Arc<Calls>) -> (Result<()>, Vec<String>) {
         // The runtime may shut down while the request is in flight.
         let was_in_doubt = std::mem::replace(&mut self.may_be_billed, true);
         let item = json(&self.to_item());
         let outcome = calls.send_batched(Kind::Settlements, Lane::Ordinary, item).await;
+        let rejection = outcome.as_ref().ok().filter(|one| one.response.status == 400);
+        let unknown = rejection.map(|one| one.response.unknown_limits()).unwrap_or_default();
         let mut result = outcome.and_then(|outcome| outcome.response.error_for_status());
         if let Err(error) = &result {
             let is_gone =
@@ -175,14 +250,18 @@ impl Settlement {
             self.may_be_billed = was_in_doubt || is_gone || error.may_be_applied();
             if self.action == Action::CommitAttempt && error.code() == Some("reservation_settled") {
                 result = match has_succeeded(calls, self.location.id()).await {
-                    Ok(true) => Ok(()),
+                    Ok(true) => {
+                        // The bill is that of the other attempt.
+                        self.rejected = None;
+                        Ok(())
+                    }
                     Ok(false) => result,
                     Err(error) => Err(error),
                 };
             }
         }
         self.result = Some(result.clone());
-        result
+        (result, unknown)
     }
 
     /// Returns the settlement as an item of `POST /settle/batch`.
@@ -201,6 +280,23 @@ impl Settlement {
 
 impl Drop for Settlement {
     fn drop(&mut self) {
+        if let Some((parts, reason)) = &self.rejected {
+            let is_failed = self.action == Action::CommitFailed;
+            let billed = match (&self.result, &self.cost) {
+                (Some(Ok(())), Some(cost)) if is_failed => cost.describe(),
+                (Some(Ok(())), Some(cost)) => {
+                    format!("{}, and the reserved cost of any other limit", cost.describe())
+                }
+                (Some(Ok(())), None) if is_failed => {
+                    "nothing, because the work has failed".to_owned()
+                }
+                (Some(Ok(())), None) => "the reserved cost".to_owned(),
+                _ => "possibly nothing, because the commit of the rest has failed too".to_owned(),
+            };
+            let subject =
+                format!("the reservation {:?} {}", self.location.id(), json!(self.reserved));
+            log_partial_bill(&subject, &billed, parts, reason);
+        }
         let reason = match &self.result {
             Some(Ok(())) => return,
             Some(Err(error)) => error.to_string(),
@@ -232,20 +328,26 @@ fn report(calls: &Arc<Calls>, runtime: &Handle, usage: Vec<Usage>, after: Option
 }
 
 /// Rejects the cost of a commit as the cluster would (rule 13 of `counting.md`).
-fn validate_commit(bills: &[Bill], actual: &Cost) -> Result<()> {
+fn validate_commit(names: Option<&[String]>, bills: &[Bill], actual: &Cost) -> Result<()> {
     let metered = bills
         .iter()
         .flat_map(|(usage, names)| names.iter().map(move |name| (name, usage.cost.get(name))));
-    let is_unreserved =
-        |name| metered.clone().filter(|one| one.0 == name).map(|one| one.1).max() == Some(None);
+    let is_unreserved = |name: &&String| match names {
+        Some(names) => !names.contains(name),
+        None => metered.clone().filter(|one| one.0 == *name).map(|one| one.1).max() == Some(None),
+    };
     let reserved = metered.clone().filter_map(|(_, cost)| cost);
     let (message, code) = match actual {
-        Cost::ByName(named) if named.keys().any(is_unreserved) => {
-            ("the cost names a limit that was not reserved", "unknown_limit")
-        }
-        Cost::All(1..) if reserved.clone().min() != reserved.max() => {
-            ("the cost must name limits that were reserved with different costs", "invalid_field")
-        }
+        Cost::ByName(named) if let Some(name) = named.keys().find(is_unreserved) => (
+            format!(
+                "the limit {name:?} was not reserved: name it in the reserved cost, if only with 0"
+            ),
+            "unknown_limit",
+        ),
+        Cost::All(1..) if reserved.clone().min() != reserved.max() => (
+            "the cost must name limits that were reserved with different costs".to_owned(),
+            "invalid_field",
+        ),
         _ => return Ok(()),
     };
     Err(Error::from_status(message, 400, Some(code.to_owned())))

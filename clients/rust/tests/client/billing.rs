@@ -21,7 +21,7 @@ const LONG: Duration = Duration::from_secs(60);
 const ACME: &str = "acme\n";
 
 /// Returns the identifier's billed usage of the limits `a` and `b`, summed over all billing periods.
-async fn read_totals(client: &Client, identifier: &str) -> [u64; 2] {
+pub(crate) async fn read_totals(client: &Client, identifier: &str) -> [u64; 2] {
     let page = client.query_usage(&[("type", "api"), ("identifier", identifier)]).await.unwrap();
     ["a", "b"].map(|name| {
         let periods = page["periods"].as_array().unwrap().iter();

@@ -8,6 +8,7 @@ mod fake;
 mod fallback;
 mod faults;
 mod isolation;
+mod mistakes;
 mod nodes;
 mod orphans;
 mod readme;

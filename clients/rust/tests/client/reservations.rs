@@ -270,7 +270,7 @@ async fn renewal_survives_an_outage_and_ends_with_its_handle_or_a_rejection() {
 async fn rejected_commit_is_logged_with_its_customer_and_costs() {
     let unbilled = Unbilled::capture();
     for (status, code, may_be_billed) in
-        [(404, "unknown_reservation", true), (400, "unknown_limit", false)]
+        [(404, "unknown_reservation", true), (403, "forbidden", false)]
     {
         let (_node, client) =
             start(move |index, _| (index > 0).then(|| problem(status, code, ""))).await;

@@ -1,4 +1,4 @@
-//! Captures the usage that clients log because they could not bill it, and their warnings about costs.
+//! Captures the usage that clients log because they could not bill it, and their warnings about costs and outages.
 
 use std::sync::{Mutex, Once};
 
@@ -33,7 +33,10 @@ impl log::Log for Unbilled {
         let line = record.args().to_string();
         if self.enabled(record.metadata()) {
             self.0.lock().unwrap().push(line);
-        } else if line.starts_with("a check is denied because of its cost") {
+        } else if ["a check is denied", "a recorded cost", "checks are decided"]
+            .iter()
+            .any(|start| line.starts_with(start))
+        {
             self.0.lock().unwrap().push(Value::from(line).to_string());
         }
     }

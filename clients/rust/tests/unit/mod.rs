@@ -9,9 +9,10 @@ use std::time::{Duration, SystemTime};
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::limiter::parse_listed_limits;
 use crate::outage::Outage;
 use crate::retry_after::retry_after;
-use crate::{Error, NewEntry, outside};
+use crate::{Algorithm, Error, Limit, NewEntry, Period, outside};
 
 #[test]
 fn identifiers_are_escaped_and_shortened_only_if_invalid_or_too_long() {
@@ -32,6 +33,26 @@ fn oversized_audit_entry_is_truncated_to_fit_the_size_limit() {
         assert!(sent.len() <= 1_000_000);
         assert!(serde_json::from_slice(&sent).ok() == vectors::value(&case["sent"]), "{case}");
     }
+}
+
+#[test]
+fn limit_in_a_response_keeps_every_known_field_and_ignores_the_others() {
+    let limit = Limit {
+        requests: 1,
+        window_ms: 2,
+        period: Some(Period::Day),
+        time_zone: Some("Asia/Tokyo".to_owned()),
+        anchor_day: Some(3),
+        anchor_time_ms: Some(4),
+        metered: true,
+        soft: true,
+        algorithm: Algorithm::TokenBucket,
+        burst: Some(5),
+        name: Some("a".to_owned()),
+    };
+    let mut listed = serde_json::json!([limit]);
+    listed[0]["future"] = true.into();
+    assert_eq!(parse_listed_limits(listed).unwrap(), Some(vec![limit]));
 }
 
 #[test]
