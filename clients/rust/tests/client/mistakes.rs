@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{
     Check, Client, Cost, ErrorKind, Exclusions, Fallback, Filter, Format, Limit, NewEntry,
-    OnExpiry, Period, Query, Reservation,
+    OnExpiry, Period, Query, Reason, Reservation,
 };
 use uuid::Uuid;
 
@@ -316,4 +316,14 @@ async fn mistake_in_a_recorded_cost_does_not_make_the_work_free() {
             "{identifier}: {lines:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn block_denies_a_check_with_its_own_limits_without_waiting() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.builder().timeout(LONG).build().unwrap();
+    client.change_terms("mallory", "login", json!({"block": {}})).await.unwrap();
+    let check = Check::new("mallory", "login").limits(Limit::new(5, 60_000));
+    let decision = client.with_wait(Duration::MAX).check(check).await.unwrap();
+    assert_eq!((decision.reason, decision.retry_after_ms), (Some(Reason::Blocked), None));
 }
