@@ -6,6 +6,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::timeout;
 
+use super::consensus::log::compute_disk_delay;
 use super::node::{Inner, Leadership, Node};
 
 impl Node {
@@ -52,6 +53,12 @@ impl Inner {
     /// acknowledged.
     pub(super) fn lease_duration(&self) -> Duration {
         Duration::from_millis(self.settings.election_max_ms)
+    }
+
+    /// Returns how much longer than usual this node waits for progress, because its own disk or another voter's is slow.
+    pub(super) fn disk_delay(&self) -> Duration {
+        let peers = self.peers.longest_sync_wait();
+        compute_disk_delay(self.synced.recent_waits().into_iter().fold(peers, Duration::max))
     }
 
     pub(super) fn has_lease(&self) -> bool {

@@ -186,6 +186,7 @@ impl Node {
             let tie_breaker = Arc::new(PreVoteTieBreaker::new(id));
             let discarded = watch::Sender::new(0);
             let catch_ups = Arc::new(Mutex::new(CatchUps::default()));
+            let synced = raft_log.synced.clone();
             let network = Network::new(
                 peers.clone(),
                 verdict.subscribe(),
@@ -194,9 +195,9 @@ impl Node {
                 tie_breaker.clone(),
                 progress.clone(),
                 corruption.clone(),
+                synced.clone(),
             );
             let config = Arc::new(openraft_config(&settings)?);
-            let synced = raft_log.synced.clone();
             synced.set_synced_at_startup(found.term, found.committed);
             let raft = Raft::new(id, config, network, raft_log, machine)
                 .await

@@ -104,6 +104,12 @@ impl Inner {
             steady,
             disk: self.disk_status(),
             disk_hangs: self.synced.is_fsync_hanging(),
+            sync_wait_ms: self
+                .synced
+                .recent_waits()
+                .iter()
+                .min()
+                .map(|wait| wait.as_millis() as u64),
             is_stalled: self.supervisor_verdict().is_stalled,
             reaches: self.peers.participating_ids(),
             members,
@@ -161,6 +167,7 @@ impl Inner {
                 ready: status.as_ref().is_some_and(|status| status.ready),
                 disk: status.as_ref().map(|status| status.disk),
                 disk_hangs: status.as_ref().map(|status| status.disk_hangs),
+                sync_wait_ms: status.as_ref().and_then(|status| status.sync_wait_ms),
                 reaches: status.as_ref().map(|status| status.reaches.iter().copied().collect()),
                 release: status.as_ref().map(|status| status.release().to_owned()),
                 version_max: status.as_ref().map(|status| status.version_max),

@@ -322,6 +322,7 @@ fn messages() -> Vec<Seed> {
         standbys: [3].into(),
         standby_lags_ms: [(3, 80)].into(),
         applied_ms: SteadyMs::new(1),
+        sync_wait_ms: None,
         id: 2,
         role: Role::Follower,
         leader: Some(1),

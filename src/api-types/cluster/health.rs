@@ -71,6 +71,7 @@ finding_kinds! {
     FileDescriptorsLow = "file_descriptors_low", Warning, "raise LimitNOFILE";
     DiskFilling = "disk_filling", Warning, "enlarge it, or shorten the retention";
     DiskReserveReached = "disk_reserve_reached", Critical, "enlarge it, or shorten the retention";
+    DiskSlow = "disk_slow", Warning, "check whether it is throttled, failing or busy with other work";
     DiskFails = "disk_fails", Critical, "check the disk, or replace the node";
     WritesStopped = "writes_stopped", Critical, "check the disk";
     DataUntrusted = "data_untrusted", Critical, "do not empty the data directory";

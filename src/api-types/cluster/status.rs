@@ -126,6 +126,8 @@ pub struct Node {
     pub disk: Option<Disk>,
     /// Whether an fsync of the node's Raft log has been blocked for several seconds.
     pub disk_hangs: Option<bool>,
+    /// How long each of the node's last three writes has at least waited for its fsync, in ms.
+    pub sync_wait_ms: Option<u64>,
     /// The ids of the other nodes that respond to this node, and that could vote for it.
     pub reaches: Option<Vec<u64>>,
     /// The version of tallykeep that the node runs.
@@ -141,6 +143,16 @@ pub struct Node {
     pub lag_ms: Option<u64>,
     /// Whether the node has taken over with `tallykeep recover`; null if that is unknown.
     pub took_over: Option<bool>,
+}
+
+impl Node {
+    /// A disk is slow if writes wait this long for it, in ms. That is the default election timeout.
+    pub const SLOW_SYNC_WAIT_MS: u64 = 250;
+
+    /// Returns true if the node's disk noticeably delays writes and elections.
+    pub fn has_slow_disk(&self) -> bool {
+        self.sync_wait_ms >= Some(Self::SLOW_SYNC_WAIT_MS)
+    }
 }
 
 tallykeep_primitives::named_enum! {

@@ -70,10 +70,11 @@ impl Inner {
     }
 
     /// Returns how much longer the leader may remain silent. That is a whole lease if this node has not heard from it
-    /// since starting or voting.
+    /// since starting or voting, and longer if disks may still be delaying its first heartbeats.
     fn remaining_lease(&self) -> Duration {
         let contact = self.raft.metrics().borrow_watched().last_leader_contact;
-        self.lease_duration().saturating_sub(contact.map(|at| at.elapsed()).unwrap_or_default())
+        let silence = contact.map(|at| at.elapsed()).unwrap_or_default();
+        self.lease_duration().saturating_sub(silence).max(self.synced.remaining_election_time())
     }
 
     async fn wait_for_leader_silence(&self) {

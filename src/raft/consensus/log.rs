@@ -28,8 +28,19 @@ use crate::types::{Entry, LogId, TypeConfig, Vote};
 /// The commit index gets an fsync of its own once it has been unchanged for this long.
 const COMMITTED_SAVE_DELAY: Duration = Duration::from_millis(20);
 
-/// The disk is reported as hanging if an fsync takes this long.
-const SYNC_HANGS_AFTER: Duration = Duration::from_secs(2);
+/// The longest wait for the disk to which timeouts adapt. A write may arrive during a sync and need the next one, so this
+/// allows a second for each.
+const SYNC_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The disk is reported as hanging if a write waits this long.
+const SYNC_HANGS_AFTER: Duration = Duration::from_secs(3);
+/// The number of recent waits for the disk that are remembered.
+const SYNC_WAITS_KEPT: usize = 3;
+
+/// Returns how long an election, or a new leader's first entry, may be delayed if each write waits `sync_wait` for its disk.
+/// The other nodes have to store a vote, its confirmation and an entry, one after the other.
+pub(crate) fn compute_disk_delay(sync_wait: Duration) -> Duration {
+    3 * sync_wait.min(SYNC_WAIT_MAX)
+}
 
 /// Reads and decodes a metadata value of the log, as written by [`write_meta`].
 ///
@@ -87,12 +98,36 @@ struct SyncPositions {
     truncations: u64,
     /// The start time of each append that is not synced yet, oldest first.
     unsynced: VecDeque<Instant>,
+    /// How long the newest appends and votes have waited for their syncs, newest first.
+    waits: [Duration; SYNC_WAITS_KEPT],
+    /// Until when the election in which this node has last voted may still be waiting for disks.
+    election_ends: Option<Instant>,
     /// The id of the newest committed entry.
     committed: Option<LogId>,
     committed_written: Option<LogId>,
 }
 
+impl SyncPositions {
+    fn record_wait(&mut self, wait: Duration) {
+        self.waits.rotate_right(1);
+        self.waits[0] = wait;
+    }
+}
+
 impl SyncTracker {
+    /// Returns how long the most recent writes have waited for the disk, newest first.
+    pub(crate) fn recent_waits(&self) -> [Duration; SYNC_WAITS_KEPT] {
+        self.marks.lock().waits
+    }
+
+    /// Returns how much longer this node must not campaign, because it has stored a vote slowly. Raft's timeouts keep running
+    /// while a vote is synced, so on slow disks every election would be interrupted by the next. On a healthy disk, this time
+    /// ends long before any timeout.
+    pub(crate) fn remaining_election_time(&self) -> Duration {
+        let ends = self.marks.lock().election_ends;
+        ends.map(|ends| ends.saturating_duration_since(Instant::now())).unwrap_or_default()
+    }
+
     /// Returns the term of the synced vote, and the index of the last synced entry.
     pub(crate) fn term_and_index(&self) -> (u64, u64) {
         let marks = self.marks.lock();
@@ -332,8 +367,12 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let began = Instant::now();
         write_meta(&*self.store, Meta::Vote, VOTE, &(*vote).into()).await?;
-        self.synced.marks.lock().term = vote.leader_id.term;
+        let mut marks = self.synced.marks.lock();
+        marks.term = vote.leader_id.term;
+        marks.record_wait(began.elapsed());
+        marks.election_ends = Some(Instant::now() + compute_disk_delay(began.elapsed()));
         Ok(())
     }
 
@@ -364,7 +403,9 @@ impl RaftLogStorage<TypeConfig> for Log {
         let last = entries.last().map_or(0, |last| last.index());
         let done = move |result: io::Result<()>| {
             let mut marks = synced.marks.lock();
-            marks.unsynced.pop_front();
+            if let Some(began) = marks.unsynced.pop_front() {
+                marks.record_wait(began.elapsed());
+            }
             // Entries that were truncated meanwhile do not count.
             if result.is_ok() && marks.truncations == truncations {
                 marks.last = marks.last.max(last);

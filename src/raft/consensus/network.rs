@@ -28,11 +28,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use tallykeep_peer::bounds::{APPENDS_IN_FLIGHT_MAX, PEER_LINE_INTERVAL};
 use tallykeep_peer::{Call, Link, Message};
+use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::log_throttle::LogThrottle;
 
 use super::apply::Progress;
 use super::catch_up::{CatchUps, CopyPosition};
+use super::log::SyncTracker;
 use super::snapshot::{EndSnapshot, Handle};
 use crate::bounds::COMMIT_UPDATE_DELAY;
 use crate::calls::{APPEND, PRE_VOTE, SNAPSHOT_END, TRANSFER_LEADER, VOTE};
@@ -57,10 +59,11 @@ pub struct Network {
     progress: watch::Receiver<Progress>,
     corruption: CorruptionMonitor,
     snapshot_failures: Arc<LogThrottle>,
-    late_votes: Arc<LogThrottle>,
+    synced: Arc<SyncTracker>,
 }
 
 impl Network {
+    #[expect(clippy::too_many_arguments, reason = "each is another part of the node")]
     pub(crate) fn new(
         peers: Arc<Peers>,
         verdict: watch::Receiver<Verdict>,
@@ -69,10 +72,9 @@ impl Network {
         tie_breaker: Arc<PreVoteTieBreaker>,
         progress: watch::Receiver<Progress>,
         corruption: CorruptionMonitor,
+        synced: Arc<SyncTracker>,
     ) -> Self {
-        let throttle = || LogThrottle::new(1, PEER_LINE_INTERVAL).into();
-        let snapshot_failures = throttle();
-        let late_votes = throttle();
+        let snapshot_failures = LogThrottle::new(1, PEER_LINE_INTERVAL).into();
         Self {
             peers,
             verdict,
@@ -82,7 +84,7 @@ impl Network {
             progress,
             corruption,
             snapshot_failures,
-            late_votes,
+            synced,
         }
     }
 
@@ -179,37 +181,20 @@ impl PeerClient {
         self.network.peers.link(self.id).unwrap_or_else(|| self.link.clone())
     }
 
-    /// Logs a warning if the peer is reachable but replies too slowly for elections to succeed.
-    fn log_vote_timeout(&self, limit: Duration) {
-        if self.network.peers.reachable_statuses().contains_key(&self.id)
-            && let Some(left_out) = self.network.late_votes.try_acquire()
-        {
-            tracing::warn!(
-                peer = self.id,
-                timeout_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
-                left_out,
-                "a vote request timed out. If this repeats, the round trip and the peer's disk sync take too \
-                 long: raise raft.election_min_ms and raft.election_max_ms on all nodes"
-            );
-        }
-    }
-
+    /// Sends a request of an election. It may take longer than the election timeout, because the peer has to sync its vote.
+    /// openraft ignores a reply that arrives after its election has ended.
     async fn call_peer<Q: Message, R: Message>(
         &self,
         call: Call<Q, R>,
         request: &Q,
-        option: &RPCOption,
     ) -> Result<R, RpcError> {
         let link = self.shared_link();
         let reply = async {
             self.network.check_same_history(self.id, &link).await?;
             io::Result::Ok(link.call(call, request).await?)
         };
-        let limit = option.hard_ttl();
-        let reply = timeout(limit, reply).await.unwrap_or_else(|elapsed| {
-            self.log_vote_timeout(limit);
-            Err(elapsed.into())
-        });
+        let reply =
+            timeout(REQUEST_TIMEOUT, reply).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         reply.map_err(unreachable_error)
     }
 }
@@ -295,18 +280,23 @@ impl NetVote<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.call_peer(VOTE, &request.into(), &option).await.map(Into::into)
+        self.call_peer(VOTE, &request.into()).await.map(Into::into)
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        if !self.network.synced.remaining_election_time().is_zero() {
+            return Err(unreachable_error(io::Error::other(
+                "the previous election may still succeed",
+            )));
+        }
         let tie_breaker = self.network.tie_breaker.granted_count();
-        let reply = self.call_peer(PRE_VOTE, &request.into(), &option).await?;
+        let reply = self.call_peer(PRE_VOTE, &request.into()).await?;
         if reply.is_granted && self.network.tie_breaker.granted_count() != tie_breaker {
             return Err(unreachable_error(io::Error::other("yielding to another candidate")));
         }
@@ -369,10 +359,10 @@ impl NetTransferLeader<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         // openraft only logs the result, so a rejection needs no type of its own.
-        self.call_peer(TRANSFER_LEADER, &request.into(), &option).await.map(Ok)
+        self.call_peer(TRANSFER_LEADER, &request.into()).await.map(Ok)
     }
 }
 

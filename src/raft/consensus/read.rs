@@ -272,7 +272,7 @@ impl Inner {
     }
 
     fn readiness_age_max(&self) -> Duration {
-        self.election_timeout() * READ_AGE_ELECTIONS_MAX
+        self.election_timeout() * READ_AGE_ELECTIONS_MAX + self.disk_delay()
     }
 
     /// Confirms this node's leadership, and returns the log index that a read starting now must wait for.

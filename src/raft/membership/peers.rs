@@ -71,6 +71,10 @@ pub struct Status {
     pub disk: Disk,
     /// Whether the node's log has been waiting for an fsync for seconds.
     pub disk_hangs: bool,
+    /// How long each of the node's most recent writes has at least waited for its disk, in ms.
+    // SINCE_0_5: The field is optional only because 0.4.0 does not send it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sync_wait_ms: Option<u64>,
     /// Whether the node is the leader, and its log has made no progress for some time.
     pub is_stalled: bool,
     /// The peers that reply to the node, and that could vote for it and store its entries.
@@ -412,6 +416,14 @@ impl Peers {
         self.peers.lock().iter().map(|(id, peer)| (*id, peer.link.clone())).collect()
     }
 
+    /// Returns the longest [`Status::sync_wait_ms`] among the other voters that reply.
+    pub(crate) fn longest_sync_wait(&self) -> Duration {
+        let peers = self.peers.lock();
+        let statuses = peers.values().filter(|peer| !peer.is_lost).flat_map(|peer| &peer.status);
+        let voters = statuses.filter(|status| status.role != Role::Standby);
+        Duration::from_millis(voters.filter_map(|status| status.sync_wait_ms).max().unwrap_or(0))
+    }
+
     /// Returns the last status of each peer whose latest status request succeeded.
     pub(crate) fn reachable_statuses(&self) -> BTreeMap<u64, Status> {
         self.peers
@@ -520,6 +532,7 @@ pub(crate) mod tests {
             steady: SteadyTime::default(),
             disk: Disk::Ample,
             disk_hangs: false,
+            sync_wait_ms: None,
             is_stalled: false,
             reaches: BTreeSet::new(),
             members: BTreeMap::new(),

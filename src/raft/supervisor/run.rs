@@ -18,16 +18,15 @@ impl Inner {
     pub(crate) async fn supervise(&self) {
         // Long enough to replace a silent connection and to use the new one.
         let patience = REPLY_TIMEOUT + 2 * Duration::from_millis(self.settings.election_max_ms);
-        let mut supervisor = Supervisor {
-            patience: patience.as_millis().div_ceil(TICK.as_millis()) as u32,
-            stored_members: self.settings.members.clone(),
-            ..Supervisor::default()
-        };
+        let mut supervisor =
+            Supervisor { stored_members: self.settings.members.clone(), ..Supervisor::default() };
         // A node that starts on a low disk must reject its first write, so the first step follows the first measurement.
         let _ = timeout(TICK, self.disk.subscribe().changed()).await;
         let mut running = FuturesUnordered::new();
         loop {
             self.reject_removed_nodes();
+            supervisor.patience =
+                (patience + self.disk_delay()).div_duration_f64(TICK).round() as u32;
             let (verdict, actions) = supervisor.step(&self.gather_observation());
             self.raft.runtime_config().elect(verdict.may_campaign);
             self.verdict.send_replace(verdict);

@@ -89,6 +89,8 @@ pub(crate) struct LogDisk {
     waiting: Vec<SyncCallback>,
     is_syncing: bool,
     slow_ms: u64,
+    /// The time that each sync takes at least.
+    sync_min: Duration,
     /// No sync ends before this time.
     stalled_until: Option<Instant>,
     crashes: u64,
@@ -199,6 +201,11 @@ impl Disk {
         lock(&self.log).slow_ms = ms;
     }
 
+    /// Makes each sync slower by exactly `duration`.
+    pub fn delay_syncs(&self, duration: Duration) {
+        lock(&self.log).sync_min = duration;
+    }
+
     /// Blocks all syncs for `duration`, starting now.
     pub fn stall(&self, duration: Duration) {
         lock(&self.log).stalled_until = Some(Instant::now() + duration);
@@ -300,19 +307,24 @@ impl Disk {
 
     async fn run_syncs(self, crashes: u64) {
         loop {
-            let (waiting, until, slow_ms) = {
+            let (waiting, until, slow_ms, sync_min) = {
                 let mut log = lock(&self.log);
                 // Skip the sync if the process crashed before this task first ran.
                 if log.crashes != crashes {
                     return;
                 }
-                (std::mem::take(&mut log.waiting), log.kept + log.written.len(), log.slow_ms)
+                (
+                    std::mem::take(&mut log.waiting),
+                    log.kept + log.written.len(),
+                    log.slow_ms,
+                    log.sync_min,
+                )
             };
             let ms = {
                 let mut rng = lock(&self.rng);
                 rng.random_range(0..=self.world.plan.sync_ms_max) + rng.random_range(0..=slow_ms)
             };
-            tokio::time::sleep(Duration::from_millis(ms)).await;
+            tokio::time::sleep(sync_min + Duration::from_millis(ms)).await;
             let stalled_until = lock(&self.log).stalled_until;
             if let Some(until) = stalled_until {
                 tokio::time::sleep_until(until).await;

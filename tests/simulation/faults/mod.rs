@@ -82,7 +82,8 @@ impl Faults {
                 56..63 => self.slow_network(),
                 63..70 => self.reset_connections(),
                 70..77 => self.shift_clocks(),
-                77..82 => self.slow_disk(),
+                77..80 => self.slow_disk(),
+                80..82 => self.slow_all_disks(),
                 // Without its last old member, the cluster would switch, and rightly reject the nodes that roll back.
                 82..86 if !upgrade.is_finished() => {}
                 82..86 => self.change_members(),
@@ -102,6 +103,7 @@ impl Faults {
         for host in &*self.hosts {
             host.clock.set_offset(0);
             host.disk.slow_down(0);
+            host.disk.delay_syncs(Duration::ZERO);
         }
         self.membership_tasks.shutdown().await;
         while self.restart_tasks.join_next().await.is_some() {}
@@ -289,6 +291,19 @@ impl Faults {
         self.healing_tasks.spawn(async move {
             sleep(duration).await;
             hosts[position].disk.slow_down(0);
+        });
+    }
+
+    /// Slows down the disks of all nodes alike, as shared storage does.
+    fn slow_all_disks(&mut self) {
+        let (delay, duration) =
+            (self.random_duration(80, 1_000), self.random_duration(1_000, 10_000));
+        self.world.record_fault("all disks slow", format_args!("{delay:?}, for {duration:?}"));
+        self.hosts.iter().for_each(|host| host.disk.delay_syncs(delay));
+        let hosts = self.hosts.clone();
+        self.healing_tasks.spawn(async move {
+            sleep(duration).await;
+            hosts.iter().for_each(|host| host.disk.delay_syncs(Duration::ZERO));
         });
     }
 

@@ -5,5 +5,6 @@ mod evidence;
 pub mod health;
 mod histories;
 mod majority;
+mod slow_disks;
 mod standby;
 mod wrong_clocks;

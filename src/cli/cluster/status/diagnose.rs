@@ -261,8 +261,16 @@ fn check_quorum(findings: &mut Findings, members: &[MemberState<'_>]) -> (Option
     };
     let ids = voters.iter().map(|known| known.member.id);
     let needed: Vec<_> = ids.filter(|id| !serves_without(Some(*id), true)).collect();
-    let summary = if needed.is_empty() {
+    let slow = voters.iter().filter(|known| known.status.is_some_and(Node::has_slow_disk));
+    let slow = Vec::from_iter(slow.map(|known| known.member.id));
+    let can_lose_node = needed.is_empty() && slow.is_empty();
+    let summary = if can_lose_node {
         "The cluster can lose a node.".to_owned()
+    } else if needed.is_empty() {
+        format!(
+            "Losing a node now could interrupt service, because of slow disks on {}.",
+            format_nodes(&slow)
+        )
     } else if !serves_without(None, true) {
         let message = if serves_without(None, false) {
             "no majority of the voters has enough disk space, so audit entries and redactions are rejected, and \
@@ -278,7 +286,7 @@ fn check_quorum(findings: &mut Findings, members: &[MemberState<'_>]) -> (Option
     } else {
         format!("The cluster cannot lose a node now: it needs {}.", format_nodes(&needed))
     };
-    (Some(needed.is_empty()), summary)
+    (Some(can_lose_node), summary)
 }
 
 /// Adds findings if a member is down, not ready, or unreachable from this command or its peers.

@@ -172,6 +172,15 @@ fn status_says_what_the_loss_of_the_voters_would_lose_given_the_newest_remote_co
 }
 
 #[test]
+fn status_does_not_promise_that_a_cluster_with_a_slow_disk_can_lose_a_node() {
+    let mut probes = healthy(3);
+    node_seen_by(&mut probes, 3, 3).sync_wait_ms = Some(600);
+    let summary = "Losing a node now could interrupt service, because of slow disks on node 3.";
+    assert_report(&probes, 0, &[summary]);
+    assert_eq!(diagnose(&probes, CONTEXT).can_lose_node, Some(false));
+}
+
+#[test]
 fn a_non_voter_does_not_count_towards_redundancy() {
     let mut probes = healthy(3);
     (1..=3).for_each(|observer| node_seen_by(&mut probes, 3, observer).member.voter = false);

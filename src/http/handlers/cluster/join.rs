@@ -314,6 +314,7 @@ mod tests {
             ready: is_up && role != Role::Joining,
             disk: None,
             disk_hangs: None,
+            sync_wait_ms: None,
             took_over: None,
             reaches: is_up.then(|| reaches.to_vec()),
             release: None,

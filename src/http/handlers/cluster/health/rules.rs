@@ -151,6 +151,15 @@ impl Findings {
             }
             if node.disk_hangs == Some(true) {
                 self.add(DiskFails, id, "the disk hangs, so this node stores no writes");
+            } else if node.has_slow_disk() {
+                let wait = format_ms(Node::SLOW_SYNC_WAIT_MS);
+                self.add(
+                    DiskSlow,
+                    id,
+                    format!(
+                        "the disk takes over {wait} to sync, which delays writes and elections"
+                    ),
+                );
             }
             match node.disk {
                 None | Some(Disk::Ample) => {}
