@@ -621,6 +621,8 @@ mod tests {
             ("http_listen = \"127.0.0.1:0\"", "host:port"),
             ("http_listen = \":80\"", "host:port"),
             ("http_listen = \"[::1]:7102\"", "[::1]:7102"),
+            ("raft = true", "expected an object"),
+            ("version_max = '3'", "expected an integer from 0 to 255"),
             ("raft = { heartbeat_ms = 0 }", "heartbeat_ms"),
             ("raft = { heartbeat_ms = 101 }", "election_min_ms"),
             ("raft = { election_min_ms = 600 }", "election_min_ms"),

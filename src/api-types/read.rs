@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use serde::de::{Deserialize, IgnoredAny};
 
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result, reword_serde_error};
 
 use crate::fields::list_fields;
 
@@ -73,47 +73,22 @@ fn require_json_object(body: &[u8]) -> Result<()> {
 
 /// Converts a parse error to an API error. Parses the body again to find the path of the invalid field.
 fn to_api_error<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::Error) -> Error {
-    if !error.is_data() {
+    // A lone surrogate in a string is an error of syntax that the check below does not find.
+    if !error.is_data() && !error.to_string().starts_with("expected value") {
         return json_syntax_error(error);
     }
     // The body may have an invalid field and, after it, a syntax error. The syntax error is reported.
     if let Err(error) = serde_json::from_slice::<IgnoredAny>(body) {
         return json_syntax_error(error);
     }
-    let text = describe_data_error(error);
+    // The position is in a body that the programmer has usually never seen.
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    let text = reword_serde_error(error.to_string().trim_end_matches(&position));
     let mut json = serde_json::Deserializer::from_slice(body);
     let found = serde_path_to_error::deserialize::<_, T>(&mut json).err();
     let path = found.map(|error| error.path().to_string()).filter(|path| path != ".");
     let message = path.map_or_else(|| text.clone(), |path| format!("{path}: {text}"));
     Error::invalid_field(message)
-}
-
-/// Describes an invalid value in the terms of JSON. serde uses those of Rust, and adds a position in a body that the
-/// programmer has usually never seen.
-fn describe_data_error(error: &serde_json::Error) -> String {
-    let text = error.to_string();
-    let position = format!(" at line {} column {}", error.line(), error.column());
-    let text = text.strip_suffix(&position).unwrap_or(&text);
-    let text = match text.split_once(": ") {
-        Some(("invalid type", rest)) if rest.starts_with("map,") => {
-            text.replacen("map", "object", 1)
-        }
-        Some(("invalid type", rest)) if rest.starts_with("sequence,") => {
-            text.replacen("sequence", "array", 1)
-        }
-        _ if text.starts_with("unknown variant") => text.replacen("variant", "value", 1),
-        _ => text.to_owned(),
-    };
-    let Some((found, expected)) = text.rsplit_once(", expected ") else { return text };
-    let expected = match expected {
-        "a map" => "an object",
-        "a sequence" => "an array",
-        "u8" | "u16" | "u32" | "u64" | "usize" => "a non-negative integer within the field's range",
-        "f32" | "f64" => "a number",
-        _ if expected.starts_with("struct ") => "an object",
-        _ => expected,
-    };
-    format!("{found}, expected {expected}")
 }
 
 #[cfg(test)]

@@ -12,6 +12,8 @@ use std::{env, fs};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
+use tallykeep_primitives::error::reword_serde_error;
+
 use super::schema::{Kind, Schema};
 use super::{Settings, SettingsError};
 
@@ -85,7 +87,7 @@ impl Settings {
     ) -> Result<Self, SettingsError> {
         let in_file = |mut error: toml::de::Error| {
             error.set_input(Some(text));
-            SettingsError::in_file(path, error.to_string())
+            SettingsError::in_file(path, reword_serde_error(&error.to_string()))
         };
         let mut file = DeTable::parse(text).map_err(in_file)?;
         for one in overrides {
@@ -101,7 +103,10 @@ impl Settings {
                 is_nested_setting(&at, &one.name) || (is_made && is_nested_setting(&one.name, &at))
             };
             match overrides.iter().find(is_cause) {
-                Some(one) => one.error(format!("{at}: {}", strip_quoted_value(error.message()))),
+                Some(one) => one.error(format!(
+                    "{at}: {}",
+                    strip_quoted_value(&reword_serde_error(error.message()))
+                )),
                 None => in_file(error),
             }
         })?;
@@ -213,7 +218,7 @@ fn is_nested_setting(name: &str, outer: &str) -> bool {
     name.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
 }
 
-/// Removes the value from a serde message such as `invalid type: string "…", expected a sequence`.
+/// Removes the value from a serde message such as `invalid type: string "…", expected an array`.
 fn strip_quoted_value(message: &str) -> &str {
     message.rfind(", expected ").map_or(message, |at| &message[at + ", ".len()..])
 }

@@ -159,7 +159,7 @@ fn config_error_names_the_environment_variable_and_hides_secrets() {
         ("TLS__CLIENTS__KEY", "secret", "missing field `certificate`"),
         ("LEDGER__WITNESSES", witness, "ledger.witnesses[0].name"),
         ("AUTH__OPERATOR_SHA256", "secret", "expected a list"),
-        ("AUTH__OPERATOR_SHA256", r#""secret""#, "expected a sequence"),
+        ("AUTH__OPERATOR_SHA256", r#""secret""#, "expected an array"),
         ("AUTH__OPERATOR_SHA256", r#"["secret"]"#, "64 hexadecimal digits"),
         ("TELEMETRY__ENDPOINT", "https://u:secret@collector", "password"),
         ("ARCHIVE__URL", "s3://u:secret@bucket", "without credentials"),

@@ -11,6 +11,7 @@ use serde::de::IgnoredAny;
 use tallykeep_api_types::{DomainPolicy, Domains, PolicyChange};
 use tallykeep_primitives::bounded::Name;
 use tallykeep_primitives::descriptor::{DescriptorType, Unit};
+use tallykeep_primitives::error::reword_serde_error;
 use tallykeep_primitives::limit::{Limit, Limits};
 
 /// The policies that were converted from envoyproxy/ratelimit configuration files.
@@ -70,8 +71,9 @@ impl EnvoyImport {
     /// # Errors
     /// If the file contains no rate limit configuration, or one that envoyproxy/ratelimit would reject.
     pub(crate) fn add_file(&mut self, text: &str) -> Result<(), String> {
-        let documents: Vec<Document> = serde_saphyr::from_multiple(text)
-            .map_err(|error| format!("not a configuration of envoyproxy/ratelimit: {error}"))?;
+        let documents: Vec<Document> = serde_saphyr::from_multiple(text).map_err(|error| {
+            reword_serde_error(&format!("not a configuration of envoyproxy/ratelimit: {error}"))
+        })?;
         let mut has_any = false;
         for document in documents {
             match document.kind.as_deref() {

@@ -289,7 +289,7 @@ pub(crate) fn describe_policy_in_use(used: PolicyUse) -> String {
     let PolicyUse { identifiers, open_periods, balances } = used;
     let mut reason = format!(
         "This would delete a policy that is in use, with its plans and terms (customers with terms: {identifiers}, open \
-         billing periods: {open_periods})."
+         billing periods: {open_periods}). Any blocks would end, also for checks that bring their own limits."
     );
     if balances > 0 {
         reason += &format!(

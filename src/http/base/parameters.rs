@@ -21,7 +21,7 @@ use tallykeep_primitives::bounds::{
     ALERT_PERCENT_MAX, FILTER_VALUES_MAX, NAME_BYTES_MAX, OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX,
     TOP_LIMIT_MAX, USAGE_LIMIT_MAX,
 };
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result, reword_serde_error};
 use tallykeep_query::{Comparison, Filter, Order};
 
 use super::error::Problem;
@@ -372,7 +372,7 @@ pub(crate) fn parse_query<T: DeserializeOwned>(text: &str) -> Result<T> {
     }
     let parser = serde_html_form::Deserializer::from_bytes(text.as_bytes());
     serde_path_to_error::deserialize(parser).map_err(|error| {
-        let why = error.inner().to_string();
+        let why = reword_serde_error(&error.inner().to_string());
         invalid_parameter(match why.split_once(" field ") {
             Some((problem @ ("unknown" | "missing"), rest)) => {
                 format!("{problem} parameter {}", rest.replace("no fields", "none"))

@@ -4,8 +4,10 @@
 //! error either: it stops the node.
 
 mod codes;
+mod wording;
 
 pub use codes::Code;
+pub use wording::reword_serde_error;
 
 use crate::corruption::Corruption;
 use crate::integrity::IntegrityFault;

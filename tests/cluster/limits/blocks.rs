@@ -48,6 +48,7 @@ async fn block_stops_checks_with_their_own_limits_with_and_without_a_policy() {
     assert_eq!(api.get_json(1, "/admin/policies").await["typesWithoutPolicy"], types);
     assert!(cluster.command_ok("terms list api").await.contains("acme"));
     assert!(cluster.command_ok("terms show api acme").await.contains("blocked"));
+    assert!(!cluster.command_ok("terms show api globex").await.contains("blocked"));
 
     cluster.command_ok("policy put api 5/1h --revision 0").await;
     assert_only_acme_is_blocked(api).await;

@@ -17,17 +17,11 @@ async fn follow_advice(cluster: &TestCluster, line: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn advice_for_a_rejected_grant_leads_to_a_prepaid_product() {
-    for existing in
-        [None, Some("minute=60/1m"), Some("credits=500/month"), Some("credits=9/1h,metered")]
-    {
-        let cluster = TestCluster::start_single().await;
-        if let Some(limit) = existing {
-            cluster.command_ok(&format!("policy put api {limit}")).await;
-        }
-        follow_advice(&cluster, GRANT).await;
-        cluster.command_ok(GRANT).await;
-        cluster.command_ok("check acme --type api --cost credits=500").await;
-    }
+    let cluster = TestCluster::start_single().await;
+    follow_advice(&cluster, GRANT).await;
+    cluster.command_ok(GRANT).await;
+    cluster.command_ok("check acme --type api --cost credits=500").await;
+    assert_eq!(cluster.command("check acme --type api").await.0, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -61,7 +55,13 @@ async fn errors_name_the_mistake_in_the_terms_of_the_request() {
         ("/charge", json!({"cost": {"token": 1}}), unknown),
         ("/refund", json!({"amount": {"token": 1}}), unknown),
         ("/reset", json!({"limit": "token"}), unknown),
-        ("/grants", json!({"id": "a", "limit": "token", "amount": 1}), r#"granted for "tokens""#),
+        (
+            "/grants",
+            json!({"id": "a", "limit": "token", "amount": 1}),
+            r#"This policy has: "tokens""#,
+        ),
+        ("/grants", json!({"id": "a", "limit": "minute", "amount": 1}), "minute=0/month,metered"),
+        ("/reserve", json!({"onExpiry": 1}), "onExpiry: expected a string"),
         ("/terms", json!({"plan": "Pro"}), r#"Its plans are: "pro""#),
         ("/terms", json!({"overrides": {"minute": 600}}), r#"such as {"requests":600}"#),
         ("/terms", json!({"block": true}), "{} for a permanent block"),
@@ -96,6 +96,9 @@ async fn errors_name_the_mistake_in_the_terms_of_the_request() {
     let batch = json!({"checks": [{"type": "api", "identifier": "acme", "cost": 100}]});
     let results = api.post(1, "/check/batch", batch.to_string()).await.json();
     assert!(results["results"][0]["detail"].as_str().unwrap().starts_with(excess), "{results}");
+
+    let error = api.get(1, "/usage?status=paid").await.problem(400, "invalid_parameter");
+    assert!(error.contains("unknown value `paid`"), "{error}");
 
     let (code, _, error) = cluster.command("check api acme").await;
     assert!(code == Some(2) && error.contains("--type api"), "{error}");

@@ -35,7 +35,7 @@ use crate::bindings::{Binding, Class};
 use crate::bounds::TERMS_LIMIT_MAX;
 use crate::context::api::{Api, ApiState};
 use crate::handlers::limits::confirmation::{self, Change};
-use crate::handlers::limits::rejections::describe_missing_policy;
+use crate::handlers::limits::rejections::{EXAMPLE_LIMIT, describe_missing_policy};
 use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::{add_audit_detail, set_audit_details};
@@ -91,7 +91,7 @@ impl<'a> PolicyTarget<'a> {
     }
 
     fn missing_error(&self) -> Error {
-        let message = describe_missing_policy(&self.type_, "100/1m");
+        let message = describe_missing_policy(&self.type_, EXAMPLE_LIMIT);
         Error::not_found(format!("{}: {message}", self.binding.name))
     }
 }

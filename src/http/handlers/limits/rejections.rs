@@ -10,6 +10,9 @@ use tallykeep_primitives::limit::Limit;
 use crate::base::error::from_rejection;
 use crate::context::api::Api;
 
+/// The limit that is suggested for a new policy. It has a name, so that plans, overrides and costs can refer to it.
+pub(super) const EXAMPLE_LIMIT: &str = "minute=100/1m";
+
 /// Returns the error for a rejected check, charge or reservation.
 pub(crate) fn explain_check(api: &Api, check: &Check, rejection: Rejection) -> Error {
     let Check { object, identifier, cost, limits } = check;
@@ -17,7 +20,10 @@ pub(crate) fn explain_check(api: &Api, check: &Check, rejection: Rejection) -> E
         CheckLimits::Policy(type_) if rejection == Rejection::NoPolicy => {
             let advice =
                 ", or pass limits with the request (\"config\" in HTTP, --limit in the command)";
-            return Error::new(Code::NoPolicy, describe_missing_policy(type_, "100/1m") + advice);
+            return Error::new(
+                Code::NoPolicy,
+                describe_missing_policy(type_, EXAMPLE_LIMIT) + advice,
+            );
         }
         CheckLimits::Policy(type_) => read_limits(api, object.namespace, type_, identifier),
         CheckLimits::Own(limits) | CheckLimits::OwnWithType(limits, _) => limits.to_vec(),
@@ -55,34 +61,19 @@ pub(super) fn explain_grant(
 ) -> Error {
     let message = match rejection {
         Rejection::NoPolicy => Some(describe_missing_policy(type_, &format_prepaid_limit(name))),
-        Rejection::NotGrantable => Some(describe_ungrantable_limit(type_, name, limits)),
+        Rejection::NotGrantable => Some(describe_ungrantable_limit(name, limits)),
         _ => None,
     };
     replace_message(rejection, message)
 }
 
-fn describe_ungrantable_limit(type_: &str, name: &str, limits: &[Limit]) -> String {
-    let (named, others): (Vec<_>, Vec<_>) =
-        limits.iter().partition(|limit| limit.name.as_deref() == Some(name));
-    let grantable =
-        Vec::from_iter(others.iter().filter(|limit| limit.metered && limit.period.is_some()));
-    let corrected = match named.first() {
-        None if !grantable.is_empty() => {
-            let known = format_names(grantable.iter().flat_map(|limit| &limit.name));
-            return format!(
-                "limit: the policy {type_:?} has no limit {name:?}. Credits can be granted for {known}"
-            );
-        }
-        // Replacing an unmetered limit always needs a confirmation, because its count may be in use.
-        Some(limit) if limit.period.is_some() => format!("{limit},metered --yes"),
-        Some(limit) if !limit.metered => format_prepaid_limit(name) + " --yes",
-        _ => format_prepaid_limit(name),
-    };
-    // `policy put` replaces all limits, so the advice repeats the others.
-    let kept: String = others.iter().map(|limit| format!("{limit} ")).collect();
+fn describe_ungrantable_limit(name: &str, limits: &[Limit]) -> String {
+    let grantable = limits.iter().filter(|limit| limit.metered && limit.period.is_some());
+    let known = format_names(grantable.flat_map(|limit| &limit.name));
+    let example = format_prepaid_limit(name);
     format!(
-        "limit: credits require a metered limit with a calendar period, and the policy {type_:?} has none named {name:?}. \
-         Define it, as in `tallykeep policy put {type_} {kept}{corrected}`"
+        "limit: credits require a metered limit with a calendar period, and {name:?} is not one. This policy has: {known}. To \
+         define one, run `tallykeep policy put` with the policy's other limits and `{example}`"
     )
 }
 
@@ -127,8 +118,8 @@ fn describe_excess(cost: &Cost, limits: &[Limit]) -> Option<String> {
     let intended = fitting.filter(|limit| limit.name.is_some()).max_by_key(|limit| limit.metered);
     message += &match intended.filter(|_| cost.by_name.is_empty()) {
         Some(limit) => format!(
-            "A number applies to every limit: to apply it to one, name that limit, as in {{{:?}:{amount}}}",
-            limit.key()
+            "A number applies to every limit: to apply it to one, name that limit, as in {{\"{name}\":{amount}}} or --cost {name}={amount}",
+            name = limit.key()
         ),
         None => "Lower the cost, or raise the limit".to_owned(),
     };

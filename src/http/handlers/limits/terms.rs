@@ -16,7 +16,7 @@ use tallykeep_primitives::limit::{Limit, validate_anchor_time};
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::terms::{LimitChange, Term, TermsChange};
 
-use super::rejections::{describe_missing_policy, format_names};
+use super::rejections::{EXAMPLE_LIMIT, describe_missing_policy, format_names};
 use super::{confirmation, envoy};
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::IdentifierParameters;
@@ -32,9 +32,11 @@ pub(crate) async fn show(
     IdentifierParameters { r#type, identifier }: IdentifierParameters,
 ) -> HttpResult {
     let namespace = scope.allowed_limiter(Some(&r#type), &identifier)?.namespace;
-    let (mut response, has_policy) = read_terms(&api, namespace, &r#type, &identifier).await?;
-    if !has_policy && response.entry.terms.is_empty() {
-        return Err(missing_policy_error(&r#type).into());
+    let (mut response, found) = read_terms(&api, namespace, &r#type, &identifier).await?;
+    if found == Found::Nothing {
+        return Err(
+            Error::not_found(format!("the type {type:?} has no policy and no blocks")).into()
+        );
     }
     let mismatch = envoy::find_identifier_mismatch(&api, namespace, &r#type, &identifier).await?;
     response.warning = mismatch.map(|mismatch| mismatch.reason).or(response.warning);
@@ -47,9 +49,10 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
     let change: TermsChange = body.parse_strict()?;
     let TermsChange { r#type, identifier, .. } = &change;
     let namespace = scope.allowed_limiter(Some(r#type), identifier)?.namespace;
-    let (before, has_policy) = read_terms(&api, namespace, r#type, identifier).await?;
+    let (before, found) = read_terms(&api, namespace, r#type, identifier).await?;
+    let has_policy = found == Found::Policy;
     if !has_policy && !change.changes_only_block() {
-        return Err(missing_policy_error(r#type).into());
+        return Err(Error::not_found(describe_missing_policy(r#type, EXAMPLE_LIMIT)).into());
     }
     let changes_override_or_block = change.block.is_some()
         || change.remove.contains(&Term::Block)
@@ -104,10 +107,6 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
     }
 }
 
-fn missing_policy_error(type_: &str) -> Error {
-    Error::not_found(describe_missing_policy(type_, "100/1m"))
-}
-
 /// Checks that every part of `change` can have the effect that it states.
 fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result<(), String> {
     let TermsChange { plan, pending_plan, overrides, block, billing_period, .. } = change;
@@ -150,29 +149,34 @@ fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result
     validate_anchor_time(billing_period.as_ref().and_then(|period| period.anchor_time))
 }
 
-/// Reads an identifier's terms. Also returns whether the type has a policy, without which the only possible term is a block.
+/// What is stored for a type.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Found {
+    Nothing,
+    OnlyBlocks,
+    Policy,
+}
+
+/// Reads an identifier's terms, and what is stored for its type.
 async fn read_terms(
     api: &Api,
     namespace: NamespaceId,
     type_: &str,
     identifier: &str,
-) -> Result<(TermsResponse, bool)> {
+) -> Result<(TermsResponse, Found)> {
     let read = |view: &dyn View| {
         let Some(policy) = policy::find_with_placeholder(view, namespace, type_)? else {
-            return Ok((Rule::default(), false));
+            return Ok((Rule::default(), Found::Nothing));
         };
-        let has_policy = !policy.is_placeholder();
+        let found = if policy.is_placeholder() { Found::OnlyBlocks } else { Found::Policy };
         let record = terms::find(view, &policy, identifier, api.cluster.now_ms())?;
-        Ok((Rule::new(view, policy, record)?, has_policy))
+        Ok((Rule::new(view, policy, record)?, found))
     };
-    let (Rule { limits, terms, .. }, has_policy) = api.cluster.read(read).await?;
+    let (Rule { limits, terms, .. }, found) = api.cluster.read(read).await?;
     // Nothing else would reveal a misspelt type.
-    let warning = (!has_policy).then(|| {
+    let warning = (found != Found::Policy).then(|| {
         format!("the type {type_:?} has no policy, so a block stops only checks that pass exactly this type with their own limits")
     });
     let entry = IdentifierTerms { identifier: identifier.to_owned(), terms };
-    Ok((
-        TermsResponse { r#type: type_.to_owned(), entry, limits: limits.into(), warning },
-        has_policy,
-    ))
+    Ok((TermsResponse { r#type: type_.to_owned(), entry, limits: limits.into(), warning }, found))
 }
