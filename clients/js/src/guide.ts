@@ -14,7 +14,7 @@ const fallbacks = new WeakMap<object, Fallback>();
 /**
  * Counts a request of `identifier` against the limit of this `type` (guide, "Rate Limiter" and "Naming Strategies").
  * It is `client.check({ identifier, type, limits: config })` with the guide's result, including the fallback.
- * Like the guide, it ignores unknown fields of `config`.
+ * Like the guide, it ignores unknown fields of `config`. If `windowMs` is present, it also ignores `window`.
  *
  * @throws {TypeError} if `env` lacks `RATE_LIMITER`, and otherwise in the same cases as `client.check`.
  */

@@ -7,6 +7,7 @@ import {
   checkRateLimit,
   Client,
   durableObjects,
+  logAudit,
   networkOf,
   rateLimitBinding,
   rateLimitHeaders,
@@ -61,6 +62,7 @@ for (const [kind, id, text] of [
   ["zero", 0, "0"],
   ["a bigint", 2n ** 63n + 1n, "9223372036854775809"],
   ["an object with toString", new Key(), "key-0102"],
+  ["an ObjectId", { toString: () => "65f0c1", toJSON: () => "65f0c1" }, "65f0c1"],
 ]) {
   test(`every call spells an id that is ${kind} in the same way`, async () => {
     const check = { identifier: id, type: "ids", limits: LIMIT };
@@ -111,7 +113,7 @@ for (const [kind, id, text] of [
 }
 
 test("a value that String does not identify is logged in full, and rejected as a filter or a grant's id", async () => {
-  for (const id of [{ id: 7 }, { toString: 1 }, [{ id: 7 }], Buffer.from([0xff]), null, undefined]) {
+  for (const id of [{ id: 7 }, { toString: 1 }, [{ id: 7 }], null, undefined]) {
     await client.log({ ...ENTRY, userId: id });
     const [{ userId }] = await READERS.query({ limit: 1 });
     assert.equal(userId, id ? JSON.stringify(id) : undefined);
@@ -124,6 +126,77 @@ test("a value that String does not identify is logged in full, and rejected as a
     await assert.rejects(client.grant({ ...grant, limit: "tokens" }), /^TypeError: id must be/);
     await assert.rejects(client.revokeGrant(grant), /^TypeError: id must be/);
   }
+});
+
+const hideSecret = (json) => ({ password: "secret", toString: () => "password: secret", toJSON: () => json });
+
+for (const [kind, id, text, fields = ["userId", "ip", "tenant"]] of [
+  ["a string", hideSecret("ada"), "ada"],
+  ["an integer", hideSecret(77), "77"],
+  ["a time", new Date(0), "1970-01-01T00:00:00.000Z"],
+  // The cluster accepts no object as a tenant.
+  ["a document", hideSecret({ name: "Zoë", id: 7 }), '{"name":"Zoë","id":7}', ["userId", "ip"]],
+  ["a document with a bigint", hideSecret({ id: 7n }), '{"id":"7"}', ["userId", "ip"]],
+  ["bytes", Buffer.from("a"), '{"type":"Buffer","data":[97]}', ["userId", "ip"]],
+]) {
+  test(`an id whose toJSON returns ${kind} is logged and found as its JSON, but counted as its string`, async () => {
+    const type = `toJSON ${kind}`;
+    const entry = { type, action: "a", ...Object.fromEntries(fields.map((field) => [field, id])) };
+    await Promise.all([client.log(entry), client.logInBackground(entry), logAudit(env, entry)]);
+    for (const [name, read] of Object.entries(READERS)) {
+      for (const field of fields) {
+        const found = (await read({ type, [field]: id })).map((one) => one[field]);
+        assert.deepEqual(found, [text, text, text], name);
+        assert.deepEqual(await read({ type, exclude: { [field]: [id] } }), [], name);
+      }
+    }
+    await client.check({ identifier: id, type, limits: LIMIT });
+    assert.equal((await client.check({ identifier: String(id), type, limits: LIMIT })).remaining, 98);
+  });
+}
+
+test("a value whose toJSON returns nothing is rejected as a filter", async () => {
+  for (const userId of [new Date("never"), hideSecret(undefined)]) {
+    for (const read of Object.values(READERS)) await assert.rejects(read({ userId }), /^TypeError: userId must/);
+  }
+});
+
+test("a value that many payments could share is rejected as a grant's id", async () => {
+  for (const id of [false, true, NaN, Infinity, -Infinity, Buffer.from([0xff])]) {
+    const grant = { identifier: "a", type: "api", id, amount: 1 };
+    await assert.rejects(client.grant({ ...grant, limit: "tokens" }), /^TypeError: id must/);
+    await assert.rejects(client.revokeGrant(grant), /^TypeError: id must/);
+  }
+});
+
+test("an anchor time is rounded down to the second", async () => {
+  const secondMs = Math.floor(Date.now() / 1000) * 1000 - 1_000;
+  const account = { identifier: "anchor", type: "api" };
+  for (const anchorTime of [new Date(secondMs + 999), secondMs + 999.5, secondMs + 999]) {
+    const terms = await client.changeTerms({ ...account, billingPeriod: { anchorTime } });
+    assert.equal(terms.billingPeriod.anchorTime, secondMs);
+    const { resetTime } = await client.check({ ...account, limits: { requests: 9, period: "day", anchorTime } });
+    assert.equal(resetTime, secondMs + DAY_MS);
+  }
+  const expiresTime = secondMs + DAY_MS + 999;
+  assert.equal((await client.changeTerms({ ...account, block: { expiresTime } })).block.expiresTime, expiresTime);
+});
+
+test("a limit whose window and windowMs differ is rejected, except by the guide's function", async () => {
+  const check = { identifier: "windows", type: "windows" };
+  const limits = { ...LIMIT, window: 1_000 };
+  for (const call of [
+    () => client.check({ ...check, limits }),
+    () => client.reserveAll({ checks: [{ ...check, limits: [limits] }] }),
+    () => new Client({ endpoints, fallbackLimit: limits }),
+    () => expressLimit({ client, type: "api", identifier: () => "a", limits }),
+    () => env.RATE_LIMITER.getByName("a").count(limits),
+  ]) {
+    await assert.rejects(async () => call(), /^TypeError: \S+\.window and \S+\.windowMs differ/, String(call));
+  }
+  assert.equal((await client.check({ ...check, limits: { ...LIMIT, window: DAY_MS } })).remaining, 99);
+  assert.equal((await checkRateLimit(env, "windows", "windows", limits)).remaining, 98);
+  assert.equal((await checkRateLimit(env, "windows", "windows", [limits])).remaining, 97);
 });
 
 test("every time is a Date or milliseconds, and nothing else", async () => {

@@ -87,8 +87,9 @@ def export_ids(client: Any, **filters: Any) -> list[str]:
 
 def test_limits_and_billing_calls_spell_an_id_alike(client: Any, type: str) -> None:
     for value, text, _ in VALUES:
-        assert client.grant(value, type, limit="tokens", id=value, amount=Decimal(9))["id"] == text
-        assert client.revoke_grant(text, type, id=value, amount=Decimal("5.0"))["balance"] == 5
+        id = text if isinstance(value, bool) else value
+        assert client.grant(value, type, limit="tokens", id=id, amount=Decimal(9))["id"] == text
+        assert client.revoke_grant(text, type, id=id, amount=Decimal("5.0"))["balance"] == 5
         assert [one["id"] for one in client.list_grants(value, type)["grants"]] == [text]
         client.change_terms(value, type, overrides={"tokens": {"requests": Decimal(20)}})
         assert client.get_terms(value, type)["overrides"]["tokens"]["requests"] == 20
@@ -181,6 +182,27 @@ def test_every_time_accepts_a_datetime_or_fractional_milliseconds_but_not_second
         for invalid in (datetime(2030, 1, 2), date(2030, 1, 2), math.nan, -1, True, "today"):
             with pytest.raises((TypeError, ValueError), match="time zone"):
                 call(invalid)
+
+
+def test_anchor_time_is_rounded_down_to_the_second(client: Any, type: str) -> None:
+    second_ms = (int(time.time()) - 1) * 1000
+    late_ms = second_ms + 999
+    moment = datetime.fromtimestamp(late_ms / 1000, UTC)
+    anchors: list[Any] = [moment, late_ms + 0.5, Decimal(late_ms), late_ms]
+    for anchor in anchors:
+        terms = client.change_terms("a", type, billing_period={"anchorTime": anchor})
+        assert terms["billingPeriod"]["anchorTime"] == second_ms
+        decision = client.check("b", type, limits=[Limit(9, period="day", anchor_time_ms=anchor)])
+        assert decision.reset_time_ms == second_ms + 24 * HOUR_MS
+    block = {"expiresTime": late_ms + HOUR_MS}
+    assert client.change_terms("a", type, block=block)["block"] == block
+
+
+def test_boolean_or_non_finite_number_is_rejected_as_a_grant_id(client: Any, type: str) -> None:
+    for call in (partial(client.grant, limit="tokens"), client.revoke_grant):
+        for id in (False, True, math.nan, math.inf, -math.inf, Decimal("NaN"), Decimal("Infinity")):
+            with pytest.raises(ValueError, match="id must not be"):
+                call("a", type, id=id, amount=1)
 
 
 def test_every_duration_accepts_a_timedelta(client: Any) -> None:

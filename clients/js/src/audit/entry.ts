@@ -6,7 +6,7 @@
 import { isLongerThan, toHex, toUtf8 } from "../util/bytes.js";
 import { truncateWithDigest, normalizeName } from "../util/name.js";
 import { sha256 } from "../util/sha256.js";
-import { spellDistinctId } from "../util/values.js";
+import { parseId, spellDistinctId } from "../util/values.js";
 
 /** Maximum size of an entry's JSON. The log rejects bodies larger than 2^20 bytes. */
 const ENTRY_BYTES_MAX = 1_000_000;
@@ -36,24 +36,44 @@ interface Alteration {
  * are truncated.
  */
 export function serializeEntry(entry: object): string {
-  const spelled = spellIds(entry as Fields);
-  let json: string;
-  try {
-    json = JSON.stringify(spelled);
-  } catch {
-    json = JSON.stringify(toSerializable(spelled, []));
-  }
+  const json = stringify(spellIds(entry as Fields));
   return isLongerThan(json, ENTRY_BYTES_MAX) ? truncateEntry(JSON.parse(json) as Fields) : json;
 }
 
-/** Spells the ids of an entry as checks and filters do. A value without such a spelling is logged as its JSON. */
+/**
+ * Returns the text that the log stores for an id, so that a filter finds it.
+ * @throws {TypeError} if the value identifies nothing.
+ */
+export function parseLoggedId(field: string, id: unknown): string {
+  if (!hasToJson(id)) return parseId(field, id);
+  const value: unknown = JSON.parse(stringify(id) ?? "null");
+  if (value === null) throw new TypeError(`${field} must not be a value whose toJSON returns null or undefined`);
+  return typeof value === "string" ? value : JSON.stringify(value);
+}
+
+function stringify(value: unknown): string {
+  try {
+    return JSON.stringify(value);
+  } catch {
+    return JSON.stringify(toSerializable(value, []));
+  }
+}
+
+function hasToJson(value: unknown): boolean {
+  return typeof (value as Fields | null | undefined)?.toJSON === "function";
+}
+
+/**
+ * Spells the ids of an entry as checks do. A value without such a spelling is logged as its JSON. So is a value with
+ * `toJSON`, because its `toString` could reveal the fields that `toJSON` hides.
+ */
 function spellIds(entry: Fields): Fields {
   let spelled = entry;
   try {
     // A copy would lack the method, and could reveal the fields that it hides.
-    if (typeof entry.toJSON === "function") return entry;
+    if (hasToJson(entry)) return entry;
     for (const name of ID_FIELDS) {
-      const text = spellDistinctId(entry[name]);
+      const text = hasToJson(entry[name]) ? undefined : spellDistinctId(entry[name]);
       if (text !== undefined && text !== entry[name]) spelled = { ...spelled, [name]: text };
     }
   } catch {

@@ -3,10 +3,11 @@
 import type { AuditEntry } from "./log.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import { replyError, parseReply } from "../error.js";
+import { parseLoggedId } from "./entry.js";
 import { parseExactly } from "./exact-json.js";
 import { normalizeName } from "../util/name.js";
 import { isRecord, rejectAbsentValues, rejectUnknownFields, rejectUnknownOptions } from "../util/validate.js";
-import { convertTimes, type Id, parseId, type Time } from "../util/values.js";
+import { convertTimes, type Id, type Time } from "../util/values.js";
 
 /** The filters that match a field exactly. `exclude` has only these and `details`. */
 const EXACT_FILTERS = ["type", "action", "userId", "ip", "tenant", "writtenBy"];
@@ -148,7 +149,7 @@ function parseFilter(filter: object, path: string): Record<string, unknown> {
   const parsed = convertTimes(filter);
   for (const name of TEXT_FILTERS.filter((one) => one in parsed)) {
     const value = parsed[name];
-    const parse = (one: unknown) => parseId(path + name, one);
+    const parse = (one: unknown) => parseLoggedId(path + name, one);
     if (Array.isArray(value) && value.length === 0) throw new TypeError(`${path}${name} must not be an empty array`);
     parsed[name] = Array.isArray(value) ? Array.from(value, parse) : parse(value);
   }

@@ -45,7 +45,8 @@ export function parseQuery(query: UsageQuery, known: readonly string[]): object 
 /** Parses a grant or its revocation, which may also have the fields `more`. */
 export function parseGrant(grant: Account & { id: unknown }, more: readonly string[] = []): object {
   rejectUnknownOptions(grant, [...ACCOUNT_FIELDS, "id", "amount", ...more]);
-  // Otherwise all payments whose id failed to parse would count as one grant.
+  // Otherwise all payments whose id is missing or failed to parse would count as one grant.
+  if (typeof grant.id === "boolean") throw new TypeError(`id must not be ${grant.id}: pass the id of the payment`);
   if (typeof grant.id === "number") rejectInvalidNumbers({ id: grant.id });
   const body = { ...convertTimes(grant), ...parseAccount(grant), id: parseId("id", grant.id) };
   rejectInvalidNumbers(body);

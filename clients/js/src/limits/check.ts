@@ -11,7 +11,7 @@ import {
   validateInteger,
   validateName,
 } from "../util/validate.js";
-import { parseTime, spellId, type Time } from "../util/values.js";
+import { parseAnchorTime, spellId, type Time } from "../util/values.js";
 
 type Period = "day" | "week" | "month" | "year";
 
@@ -21,7 +21,7 @@ interface LimitFields {
   requests: number;
   /** Length of the window: 1 to 34,560,000,000 (400 days). */
   windowMs?: number | undefined;
-  /** An alias of `windowMs`, used by the guide's `RATE_LIMITS`. */
+  /** An alias of `windowMs`, used by the guide's `RATE_LIMITS`. If both are present, they must be equal. */
   window?: number | undefined;
   /** A calendar day, week, month or year, as an alternative to `windowMs`. */
   period?: Period | undefined;
@@ -29,7 +29,7 @@ interface LimitFields {
   timeZone?: string | undefined;
   /** The day on which the `period` starts: 1 to 31 for a month, or 1 (Monday) to 7 for a week. The default is 1. */
   anchorDay?: number | undefined;
-  /** Instead of `anchorDay`: a whole second at which one `period` starts. */
+  /** Instead of `anchorDay`: a time at which one `period` starts. It is rounded down to the second. */
   anchorTime?: Time | undefined;
   /**
    * How requests are counted: `fixed-window` by default. `concurrency` limits simultaneous requests. It requires
@@ -302,6 +302,7 @@ export function validateConfig(config: Limits, option = "limits"): Limit | Limit
 function validateLimit(limit: RateLimitConfig, path: string): Limit {
   rejectUnknownFields(path, limit, LIMIT_FIELDS);
   const { requests, window, windowMs = window, period, timeZone, anchorDay, algorithm, burst, name, soft } = limit;
+  if ((window ?? windowMs) !== windowMs) throw new TypeError(`${path}.window and ${path}.windowMs differ: remove one`);
   validateInteger(`${path}.requests`, requests, 0);
   if (period !== undefined) validateChoice(`${path}.period`, period, PERIODS);
   else if (algorithm !== "concurrency") validateInteger(`${path}.windowMs`, windowMs as number, 1, WINDOW_MS_MAX);
@@ -310,7 +311,8 @@ function validateLimit(limit: RateLimitConfig, path: string): Limit {
     if (period !== "week" && period !== "month") throw new TypeError(`${path}.anchorDay is only for a week or a month`);
     validateInteger(`${path}.anchorDay`, anchorDay, 1, period === "week" ? 7 : 31);
   }
-  const anchorTime = limit.anchorTime === undefined ? undefined : parseTime(`${path}.anchorTime`, limit.anchorTime);
+  const anchorTime =
+    limit.anchorTime === undefined ? undefined : parseAnchorTime(`${path}.anchorTime`, limit.anchorTime);
   if (algorithm !== undefined) validateChoice(`${path}.algorithm`, algorithm, ALGORITHMS);
   if (burst !== undefined) validateInteger(`${path}.burst`, burst, 1);
   if (burst !== undefined && algorithm !== "token-bucket") {
@@ -321,11 +323,13 @@ function validateLimit(limit: RateLimitConfig, path: string): Limit {
   return { requests, windowMs, period, timeZone, anchorDay, anchorTime, algorithm, burst, name, soft };
 }
 
-/** Returns limits without the fields that {@link validateConfig} would reject as unknown. */
+/** Returns limits without the fields that {@link validateConfig} would reject as unknown or conflicting. */
 export function omitUnknownFields(config: Limits): Limits {
   if (Array.isArray(config)) return config.map(omitUnknownFields) as Limits;
   const known = LIMIT_FIELDS.map((name) => [name, (config as RateLimitConfig | null)?.[name]]);
-  return Object.fromEntries(known);
+  const limit = Object.fromEntries(known);
+  if (limit.windowMs !== undefined) limit.window = undefined;
+  return limit;
 }
 
 /** Returns a key for a limit's algorithm and window. Limits with the same key and name share a counter. */

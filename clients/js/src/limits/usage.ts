@@ -63,7 +63,10 @@ export interface UsagePeriod
 /** One page of periods. It has a `cursor` if there may be more. */
 export type UsagePage = { periods: UsagePeriod[]; cursor?: string };
 
-/** Credits for the metered limit with the name `limit`. You choose the `id`, such as that of the payment. */
+/**
+ * Credits for the metered limit with the name `limit`. You choose the `id`, such as that of the payment. It must not be
+ * a boolean, NaN or an infinity.
+ */
 export type NewGrant = { id: Id; limit: string; amount: number; expiresTime?: Time | null | undefined };
 
 /** A stored grant. Revocations lower its `amount`. `removed` is what the latest one took from its `balance`. */
@@ -113,6 +116,7 @@ export interface TermsChange {
   plan?: string;
   /** A later change of plan: by default at the end of the period, and to the policy's own limits. */
   pendingPlan?: { plan?: string | null; time?: Time };
+  /** When periods begin. `anchorTime` is rounded down to the second, so `new Date()` starts a period now. */
   billingPeriod?: { anchorTime?: Time; timeZone?: string };
   /** Changes by limit name. Each replaces its limit's previous override. */
   overrides?: Record<string, Nullable<LimitChange & { expiresTime: Time }>>;

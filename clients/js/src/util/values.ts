@@ -2,7 +2,8 @@
 
 /**
  * The id of a user, a tenant or a payment: a string, a number, a bigint, or an object with its own `toString`, such as
- * an `ObjectId`. Every call spells it as `String(id)`, so `42`, `42n` and `"42"` are the same id.
+ * an `ObjectId`. Every call spells it as `String(id)`, so `42`, `42n` and `"42"` are the same id. The exception is
+ * an object with `toJSON` in an audit entry or its filter, which stands for its JSON.
  */
 export type Id = string | number | bigint | { toString(): string; then?: never };
 
@@ -49,6 +50,11 @@ export function parseTime(field: string, time: unknown): number {
   throw new TypeError(`${field} must be a valid Date from 1970 on, or milliseconds since then, such as Date.now()`);
 }
 
+/** Like {@link parseTime}, but rounds down to the second, because periods begin at whole seconds. */
+export function parseAnchorTime(field: string, time: unknown): number {
+  return Math.floor(parseTime(field, time) / 1000) * 1000;
+}
+
 /**
  * Returns a copy of `fields` in which every time is in milliseconds. The name of a time is `time` or ends in `Time`.
  * @param path What precedes a field's name in an error, such as `block.`.
@@ -58,7 +64,7 @@ export function convertTimes(fields: object, path = ""): Record<string, unknown>
   const converted: Record<string, unknown> = { ...fields };
   for (const [name, value] of Object.entries(fields)) {
     if (/^time$|Time$/.test(name) && value !== undefined && value !== null)
-      converted[name] = parseTime(path + name, value);
+      converted[name] = (name === "anchorTime" ? parseAnchorTime : parseTime)(path + name, value);
   }
   return converted;
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from ._checks import (
     ValidCheck,
     convert_whole_decimal,
     type_error,
+    validate_anchor_time,
     validate_check,
     validate_choice,
     validate_duration,
@@ -342,7 +344,7 @@ def change_account(path: str, identifier: object, type: str, **fields: object) -
     body = _limiter_fields(require_identifier(identifier), type)
     for name, value in _drop_omitted(fields).items():
         if name == "id":
-            value = validate_name(name, spell_id(name, value))
+            value = _validate_grant_id(value)
         elif name == "amount":
             value = validate_int(name, value, 0, REQUESTS_MAX)
         elif name in ("remove", "remove_overrides") and is_container(value):
@@ -351,12 +353,23 @@ def change_account(path: str, identifier: object, type: str, **fields: object) -
     return Request(path, _parse_success, lossy_json(body))
 
 
+def _validate_grant_id(id: object) -> str:
+    """Spells a grant's id. Rejects the values under which many payments would be one grant."""
+    if (
+        isinstance(id, bool)
+        or (isinstance(id, float) and not math.isfinite(id))
+        or (isinstance(id, Decimal) and not id.is_finite())
+    ):
+        raise ValueError(f"id must not be {id}: pass the id of the payment")
+    return validate_name("id", spell_id("id", id))
+
+
 def _convert_term(path: str, value: object, key: object = None) -> object:
     """Converts the times and amounts in a term. Keeps all fields, which the cluster validates."""
     if isinstance(value, Mapping):
         return {name: _convert_term(f"{path}[{name!r}]", value[name], name) for name in value}
     if key in _TIME_FIELDS and value is not None:
-        return validate_time(path, value)
+        return (validate_anchor_time if key == "anchorTime" else validate_time)(path, value)
     if isinstance(value, list | tuple):
         return [convert_whole_decimal(one) for one in value]
     return convert_whole_decimal(value)

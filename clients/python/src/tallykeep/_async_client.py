@@ -348,7 +348,8 @@ class AsyncClient:
         expires_time_ms: Time | None = None,
     ) -> Json:
         """Grants credits for a metered limit, once for each ``id``, and returns the grant. An
-        ``id`` that is not a string, such as a UUID, is spelled like an identifier.
+        ``id`` that is not a string, such as a UUID, is spelled like an identifier. A bool, NaN or
+        an infinity raises a ValueError.
         """
         fields: Json = {"limit": limit, "id": id, "amount": amount}
         if expires_time_ms is not None:
@@ -413,7 +414,8 @@ class AsyncClient:
                 Without ``time``, it happens at the end of the period. Without ``plan``, the
                 policy's own limits apply from then on.
             billing_period: when the identifier's periods begin: an ``anchorTime``, a ``timeZone``
-                or both.
+                or both. The time is rounded down to the second, so ``datetime.now(UTC)`` starts a
+                period now.
             overrides: changes by limit name, such as ``{"tokens": {"requests": 5000}}``, each with
                 an optional ``expiresTime``. ``"overage"`` caps a soft metered limit's overage: it
                 is a number, or ``"unlimited"`` to remove the cap of the plan or the policy.

@@ -216,7 +216,7 @@ def _limit_fields(limit: Limit) -> dict[str, Any]:
         last_day = 7 if limit.period == "week" else 31
         fields["anchorDay"] = validate_int("anchor_day", limit.anchor_day, 1, last_day)
     if limit.anchor_time_ms is not None:
-        fields["anchorTime"] = validate_time("anchor_time_ms", limit.anchor_time_ms)
+        fields["anchorTime"] = validate_anchor_time("anchor_time_ms", limit.anchor_time_ms)
     if validate_choice("algorithm", limit.algorithm, Algorithm) != "fixed-window":
         fields["algorithm"] = limit.algorithm
     if limit.burst is not None:
@@ -282,6 +282,11 @@ def validate_time(name: str, value: Any) -> int:
     if not _is_in_range(value):
         raise ValueError(f"{name} must be {expected}, from 1970 on, not {_describe(value)}")
     return int(value)
+
+
+def validate_anchor_time(name: str, value: object) -> int:
+    """Like :func:`validate_time`, but rounds down to the second, at which periods begin."""
+    return validate_time(name, value) // 1000 * 1000
 
 
 def validate_choice(name: str, value: str, options: Any) -> str:

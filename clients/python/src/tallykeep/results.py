@@ -54,7 +54,7 @@ class Limit:
     anchor_day: int | None = None
     """The ``period``'s first day: 1 to 31 of a month, or 1 (Monday) to 7 of a week; default 1."""
     anchor_time_ms: Time | None = None
-    """Instead of ``anchor_day``: a time at which a period begins. It must be a whole second."""
+    """Instead of ``anchor_day``: a time at which a period begins, rounded down to the second."""
     soft: bool = False
     """Whether the limit only counts, and sets ``would_deny`` instead of denying a request."""
 
