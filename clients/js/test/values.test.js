@@ -18,7 +18,7 @@ import { rateLimit as honoLimit } from "tallykeep-client/hono";
 import { stopClock } from "./support/clock.js";
 import { startCluster } from "./support/cluster.js";
 import { captureErrors } from "./support/console.js";
-import { deadEndpoint } from "./support/fake.js";
+import { deadEndpoint, json, startFakeNode } from "./support/fake.js";
 
 const { endpoints } = await startCluster(test);
 const client = new Client({ endpoints, timeoutMs: 60_000 });
@@ -197,6 +197,16 @@ test("a limit whose window and windowMs differ is rejected, except by the guide'
   assert.equal((await client.check({ ...check, limits: { ...LIMIT, window: DAY_MS } })).remaining, 99);
   assert.equal((await checkRateLimit(env, "windows", "windows", limits)).remaining, 98);
   assert.equal((await checkRateLimit(env, "windows", "windows", [limits])).remaining, 97);
+});
+
+test("changeTerms sends removeCaps, and returns the caps that remain", async (t) => {
+  const caps = { output: { overage: "unlimited", expiresTime: null } };
+  const node = await startFakeNode(t, (_, response) => json(response, 200, { limits: [], caps }));
+  const caller = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const change = { identifier: "a", type: "model", removeCaps: ["input"] };
+  assert.deepEqual((await caller.changeTerms(change)).caps, caps);
+  assert.deepEqual(JSON.parse(node.requests[0].body), change);
+  await assert.rejects(caller.changeTerms({ ...change, removeCaps: undefined }), /^TypeError: removeCaps must not be/);
 });
 
 test("every time is a Date or milliseconds, and nothing else", async () => {

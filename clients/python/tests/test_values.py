@@ -20,6 +20,7 @@ import pytest
 from django.utils.functional import SimpleLazyObject, lazystr
 
 from conftest import Connect
+from support.fake import fake_nodes
 from tallykeep import (
     AsyncClient,
     AuditLog,
@@ -203,6 +204,19 @@ def test_boolean_or_non_finite_number_is_rejected_as_a_grant_id(client: Any, typ
         for id in (False, True, math.nan, math.inf, -math.inf, Decimal("NaN"), Decimal("Infinity")):
             with pytest.raises(ValueError, match="id must not be"):
                 call("a", type, id=id, amount=1)
+
+
+def test_change_terms_sends_remove_caps_and_returns_the_caps_that_remain(connect: Connect) -> None:
+    caps = {"output": {"overage": "unlimited", "expiresTime": None}}
+    with fake_nodes(lambda reply, _: reply.json(200, {"limits": [], "caps": caps})) as (node,):
+        client = connect([node.endpoint], timeout_s=60)
+        for names in (["input"], ("input",), {"input"}):
+            assert client.change_terms("a", "model", remove_caps=names)["caps"] == caps
+            assert json.loads(node.requests[-1].body)["removeCaps"] == ["input"]
+        client.change_terms("a", "model", plan="pro")
+        assert "removeCaps" not in json.loads(node.requests[-1].body)
+        with pytest.raises(ValueError, match="remove_caps must not be None"):
+            client.change_terms("a", "model", remove_caps=None)
 
 
 def test_every_duration_accepts_a_timedelta(client: Any) -> None:

@@ -23,7 +23,8 @@ const TERM_FIELDS = {
   block: ["expiresTime"],
 };
 const TERMS = ["plan", ...Object.keys(TERM_FIELDS), "overrides"];
-const CHANGE_FIELDS = [...ACCOUNT_FIELDS, ...TERMS, "remove", "removeOverrides", "confirm", "idempotencyKey"];
+const REMOVALS = ["remove", "removeOverrides", "removeCaps"];
+const CHANGE_FIELDS = [...ACCOUNT_FIELDS, ...TERMS, ...REMOVALS, "confirm", "idempotencyKey"];
 const OVERRIDE_FIELDS = ["requests", "burst", "soft", "overage", "alertPercents", "alertRemaining", "expiresTime"];
 
 /** Rejects an empty identifier, which would otherwise address the wallet of all anonymous requests. */

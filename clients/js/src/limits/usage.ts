@@ -103,6 +103,8 @@ export interface Terms extends Record<"type" | "identifier", string> {
   plan: string | null;
   pendingPlan: { plan: string | null; time: number; atPeriodEnd: boolean } | null;
   overrides: Record<string, Nullable<LimitChange & { expiresTime: number }>>;
+  /** The identifier's own spending caps, by limit name. `overrides` repeats each `overage`. */
+  caps?: Record<string, { overage: number | "unlimited"; expiresTime: number | null }>;
   block: { expiresTime: number | null } | null;
   billingPeriod: BillingPeriod | null;
   limits: (Nullable<PolicyLimit> & { requests: number })[];
@@ -118,13 +120,21 @@ export interface TermsChange {
   pendingPlan?: { plan?: string | null; time?: Time };
   /** When periods begin. `anchorTime` is rounded down to the second, so `new Date()` starts a period now. */
   billingPeriod?: { anchorTime?: Time; timeZone?: string };
-  /** Changes by limit name. Each replaces its limit's previous override. */
+  /**
+   * Changes by limit name. `overage` sets the spending cap, and the other fields replace the limit's previous override.
+   * Both take the `expiresTime`. The cap is a term of its own: replacing or removing the override leaves it in place.
+   */
   overrides?: Record<string, Nullable<LimitChange & { expiresTime: Time }>>;
   /** Denies all checks and reservations, by default until the block is removed. */
   block?: Nullable<{ expiresTime: Time }>;
   remove?: readonly ("plan" | "pendingPlan" | "billingPeriod" | "block")[];
-  /** The names of the limits whose overrides to remove. */
+  /** The names of the limits whose overrides to remove. Their spending caps stay. */
   removeOverrides?: readonly string[];
-  /** Allows a change of the billing period that ends an open metered period. */
+  /** The names of the limits whose spending caps to remove, so that those of the plan or the policy apply again. */
+  removeCaps?: readonly string[];
+  /**
+   * Allows a change of the billing period that ends an open metered period, or the replacement of a permanent spending
+   * cap with one that expires.
+   */
   confirm?: boolean | undefined;
 }

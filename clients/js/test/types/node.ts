@@ -77,6 +77,8 @@ export async function cancel(identifier: string): Promise<number | undefined> {
   const account = { identifier, type: "chat" };
   const terms = await client.changeTerms({ ...account, pendingPlan: { plan: "free" }, remove: ["billingPeriod"] });
   await client.changeTerms({ ...account, block: {}, overrides: { tokens: { requests: 5 } } });
+  const { caps } = await client.changeTerms({ ...account, removeCaps: ["tokens"] });
+  caps?.tokens?.overage satisfies number | "unlimited" | undefined;
   return terms.limits[0]?.alertRemaining?.[0] ?? terms.pendingPlan?.time;
 }
 export async function reserved(identifier: string): Promise<string | undefined> {

@@ -84,6 +84,7 @@ _FIELDS = {
     "pending_plan": "pendingPlan",
     "billing_period": "billingPeriod",
     "remove_overrides": "removeOverrides",
+    "remove_caps": "removeCaps",
 }
 _USAGE_FILTERS = ["identifier_prefix", "status", "min_percent", "start_date", "end_date"]
 _USAGE_FILTERS += ["start_time_ms", "end_time_ms", "limit", "cursor"]
@@ -347,7 +348,7 @@ def change_account(path: str, identifier: object, type: str, **fields: object) -
             value = _validate_grant_id(value)
         elif name == "amount":
             value = validate_int(name, value, 0, REQUESTS_MAX)
-        elif name in ("remove", "remove_overrides") and is_container(value):
+        elif name in ("remove", "remove_overrides", "remove_caps") and is_container(value):
             value = [validate_name(f"each item of {name}", one) for one in value]
         body[_FIELDS.get(name, name)] = _convert_term(name, value)
     return Request(path, _parse_success, lossy_json(body))

@@ -384,7 +384,9 @@ class AsyncClient:
 
     async def get_terms(self, identifier: object, type: str) -> Json:
         """Returns an identifier's ``plan``, ``pendingPlan``, ``overrides``, ``block`` and
-        ``billingPeriod``, and the ``limits`` that result from them.
+        ``billingPeriod``, and the ``limits`` that result from them. Its spending caps, if any, are
+        in ``caps``, such as ``{"tokens": {"overage": 1500, "expiresTime": None}}``. An ``overage``
+        can be ``"unlimited"``, and is repeated in ``overrides``.
         """
         return await self._session.execute(_api.get_terms(identifier, type))
 
@@ -400,6 +402,7 @@ class AsyncClient:
         block: Mapping[str, Any] = OMITTED,
         remove: Sequence[Term] = OMITTED,
         remove_overrides: Sequence[str] = OMITTED,
+        remove_caps: Sequence[str] = OMITTED,
         confirm: bool = False,
     ) -> Json:
         """Sets or removes some terms of an identifier, atomically, and leaves the others unchanged.
@@ -418,17 +421,22 @@ class AsyncClient:
                 period now.
             overrides: changes by limit name, such as ``{"tokens": {"requests": 5000}}``, each with
                 an optional ``expiresTime``. ``"overage"`` caps a soft metered limit's overage: it
-                is a number, or ``"unlimited"`` to remove the cap of the plan or the policy.
+                is a number, or ``"unlimited"`` to remove the cap of the plan or the policy. This
+                spending cap takes the override's ``expiresTime``, but is a term of its own:
+                replacing or removing the override leaves it in place.
             block: denies all requests: ``{}``, or ``{"expiresTime": time_ms}``.
             remove: any of ``"plan"``, ``"pendingPlan"``, ``"billingPeriod"`` and ``"block"``.
             remove_overrides: the names of the limits whose overrides to remove.
-            confirm: allows a change of the billing period that ends an open metered period.
+            remove_caps: the names of the limits whose spending caps to remove, so that those of
+                the plan or the policy apply again.
+            confirm: allows a change of the billing period that ends an open metered period, or the
+                replacement of a permanent spending cap with one that expires.
 
         Errors as for :meth:`charge`. None raises a ValueError: to remove a term, use ``remove``.
         The call is safe to repeat.
         """
         fields: Json = {"plan": plan, "pending_plan": pending_plan, "overrides": overrides}
-        fields |= {"billing_period": billing_period, "block": block}
+        fields |= {"billing_period": billing_period, "block": block, "remove_caps": remove_caps}
         fields |= {"remove": remove, "remove_overrides": remove_overrides, "confirm": confirm}
         request = _api.change_account("/terms", identifier, type, **fields)
         return await self._session.execute(request)
