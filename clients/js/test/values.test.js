@@ -161,6 +161,12 @@ test("a value whose toJSON returns nothing is rejected as a filter", async () =>
   }
 });
 
+test("a grant's id that has toJSON keeps the spelling that 0.4 sent", async () => {
+  const grant = { identifier: "json id", type: "api", limit: "tokens", amount: 1 };
+  assert.equal((await client.grant({ ...grant, id: new Date(0) })).id, "1970-01-01T00:00:00.000Z");
+  await assert.rejects(client.grant({ ...grant, id: hideSecret({ id: 7 }) }), /^TypeError: id must/);
+});
+
 test("a value that many payments could share is rejected as a grant's id", async () => {
   for (const id of [false, true, NaN, Infinity, -Infinity, Buffer.from([0xff])]) {
     const grant = { identifier: "a", type: "api", id, amount: 1 };

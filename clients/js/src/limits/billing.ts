@@ -49,7 +49,9 @@ export function parseGrant(grant: Account & { id: unknown }, more: readonly stri
   // Otherwise all payments whose id is missing or failed to parse would count as one grant.
   if (typeof grant.id === "boolean") throw new TypeError(`id must not be ${grant.id}: pass the id of the payment`);
   if (typeof grant.id === "number") rejectInvalidNumbers({ id: grant.id });
-  const body = { ...convertTimes(grant), ...parseAccount(grant), id: parseId("id", grant.id) };
+  // Earlier releases sent the JSON of an object. With another spelling, a repeated payment would be granted twice.
+  const id = parseId("id", (grant.id as { toJSON?(): unknown } | undefined)?.toJSON?.() ?? grant.id);
+  const body = { ...convertTimes(grant), ...parseAccount(grant), id };
   rejectInvalidNumbers(body);
   return body;
 }

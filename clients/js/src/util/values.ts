@@ -3,7 +3,7 @@
 /**
  * The id of a user, a tenant or a payment: a string, a number, a bigint, or an object with its own `toString`, such as
  * an `ObjectId`. Every call spells it as `String(id)`, so `42`, `42n` and `"42"` are the same id. The exception is
- * an object with `toJSON` in an audit entry or its filter, which stands for its JSON.
+ * an object with `toJSON` in an audit entry, in its filter or as the id of a grant, which stands for its JSON.
  */
 export type Id = string | number | bigint | { toString(): string; then?: never };
 
