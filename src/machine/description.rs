@@ -82,6 +82,7 @@ impl Operation {
             Self::SetPlan(set) => {
                 (set.limits.as_ref().map_or(1, find_changes_version), Ration, Other)
             }
+            Self::SetTerms(set) if set.change.remove_caps.is_some() => (SINCE_0_5, Ration, Other),
             Self::SetTerms(set) => (find_changes_version(&set.change.overrides), Ration, Other),
             Self::ChangeGrant(_) => (1, Ration, Other),
             // An erasure rewrites table files, which could use up the reserve.

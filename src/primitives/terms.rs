@@ -95,6 +95,11 @@ impl<'de> Deserialize<'de> for OverageCap {
 }
 
 impl LimitChange {
+    /// Returns true if the change sets no field of a limit.
+    pub fn is_empty(&self) -> bool {
+        *self == Self { expires_time: self.expires_time, ..Self::default() }
+    }
+
     fn set_fields(&self, limit: &mut Limit) {
         limit.requests = self.requests.unwrap_or(limit.requests);
         limit.burst = self.burst.or(limit.burst);
@@ -213,18 +218,34 @@ impl fmt::Display for LimitChange {
 
 /// The terms of one identifier under a policy. Each is set and removed independently of the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", remote = "Self")]
+#[schemars(rename = "Terms")]
 pub struct Terms {
     /// The plan; null if the policy's own limits apply.
     pub plan: Option<String>,
     /// The change of plan that has not taken effect yet, if any.
     pub pending_plan: Option<PendingPlan>,
-    /// The changes that apply on top of the plan, by limit name.
+    /// The changes that apply on top of the plan, by limit name. A response repeats each of `caps` here, as `overage`.
     pub overrides: LimitChanges,
+    /// The identifier's own spending caps, by limit name; omitted if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caps: Option<BTreeMap<String, Cap>>,
     /// The block, if all checks and reservations are denied.
     pub block: Option<Block>,
     /// When the identifier's calendar periods begin; null if they begin as each limit defines.
     pub billing_period: Option<BillingPeriod>,
+}
+
+binary_layout!(Terms { plan, pending_plan, overrides, block + caps, billing_period });
+
+/// An identifier's own spending cap for one limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Cap {
+    /// The most overage that is admitted in each period, or `"unlimited"`. It replaces the cap of the plan or the policy.
+    pub overage: OverageCap,
+    /// When the cap expires, in ms since the Unix epoch; null if it never does.
+    pub expires_time: Option<u64>,
 }
 
 /// A change of plan that takes effect later.
@@ -266,26 +287,59 @@ impl Terms {
     /// Returns when the next term expires or takes effect, in ms since the Unix epoch.
     pub fn next_change_ms(&self) -> Option<u64> {
         let overrides = self.overrides.values().filter_map(|change| change.expires_time);
+        let caps = self.caps.iter().flatten().filter_map(|(_, cap)| cap.expires_time);
         let block = self.block.and_then(|block| block.expires_time);
-        overrides.chain(block).chain(self.pending_plan.as_ref().map(|pending| pending.time)).min()
+        let pending = self.pending_plan.as_ref().map(|pending| pending.time);
+        overrides.chain(caps).chain(block).chain(pending).min()
     }
 
     /// Removes the terms that have expired by `now_ms`, and applies the pending plan if it is due.
     pub fn advance_to(&mut self, now_ms: u64) {
         let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
         self.overrides.retain(|_, change| !is_due(change.expires_time));
+        self.retain_caps(|_, cap| !is_due(cap.expires_time));
         self.block.take_if(|block| is_due(block.expires_time));
         if let Some(pending) = self.pending_plan.take_if(|pending| pending.time <= now_ms) {
             self.plan = pending.plan;
         }
+    }
+
+    fn retain_caps(&mut self, mut keep: impl FnMut(&str, &Cap) -> bool) {
+        self.caps.take_if(|caps| {
+            caps.retain(|key, cap| keep(key, cap));
+            caps.is_empty()
+        });
+    }
+
+    /// Moves each override's `overage` into `caps`, unless that has a cap for the limit already. Requests state caps in this
+    /// form, and 0.4 has stored them so.
+    #[must_use]
+    pub fn with_separate_caps(mut self) -> Self {
+        self.overrides.retain(|key, change| {
+            let Some(overage) = change.overage.take() else { return true };
+            let cap = Cap { overage, expires_time: change.expires_time };
+            self.caps.get_or_insert_default().entry(key.clone()).or_insert(cap);
+            !change.is_empty()
+        });
+        self
+    }
+
+    /// Repeats each cap as the `overage` of an override, which is where programs that were written for 0.4 read it.
+    #[must_use]
+    pub fn with_caps_in_overrides(mut self) -> Self {
+        for (key, Cap { overage, expires_time }) in self.caps.clone().unwrap_or_default() {
+            let alone = LimitChange { expires_time, ..LimitChange::default() };
+            self.overrides.entry(key).or_insert(alone).overage = Some(overage);
+        }
+        self
     }
 }
 
 /// Sets or removes some terms of an identifier, atomically. Omitted fields change nothing, and neither does repeating the
 /// request. To remove a term, list it in `remove`: null is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(deny_unknown_fields, example = json!({"type": "api", "identifier": "acme", "overrides": {"calls": {"requests": 600}}}))]
+#[serde(rename_all = "camelCase", remote = "Self")]
+#[schemars(rename = "TermsChange", deny_unknown_fields, example = json!({"type": "api", "identifier": "acme", "overrides": {"calls": {"requests": 600}}}))]
 pub struct TermsChange {
     /// The policy's type.
     pub r#type: Name,
@@ -297,7 +351,9 @@ pub struct TermsChange {
     /// The change of plan that takes effect later. It replaces the one that is pending.
     #[serde(default, with = "NotNull::<NewPendingPlan>")]
     pub pending_plan: Option<NewPendingPlan>,
-    /// Overrides, by limit name. Each replaces the previous override of its limit.
+    /// Overrides, by limit name. `overage` replaces the identifier's spending cap for that limit, and the other fields
+    /// replace its previous override. The cap and the override are separate terms, and `expiresTime` applies to those that
+    /// are set.
     #[serde(default, deserialize_with = "not_empty")]
     #[schemars(extend("minProperties" = 1), transform = remove_default)]
     pub overrides: LimitChanges,
@@ -317,11 +373,19 @@ pub struct TermsChange {
     #[serde(default, deserialize_with = "not_empty")]
     #[schemars(length(min = 1), transform = remove_default)]
     pub remove_overrides: Vec<Name>,
+    /// The names of the limits whose spending caps are removed, so that those of the plan or the policy apply.
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<Name>", length(min = 1), transform = remove_default)]
+    pub remove_caps: Option<Vec<Name>>,
     /// Confirms that a change of the billing period ends an open period of a metered limit, and starts a new allowance.
-    /// Also confirms that an override discards a spending cap, or that setting a cap discards other values.
+    /// Also confirms that a permanent spending cap becomes temporary.
     #[serde(default)]
     pub confirm: bool,
 }
+
+binary_layout!(TermsChange {
+    r#type, identifier, plan, pending_plan, overrides, block + remove_caps, billing_period, remove, remove_overrides, confirm,
+});
 
 /// Removes the empty default from the schema of a field that must not be empty.
 fn remove_default(schema: &mut Schema) {
@@ -394,7 +458,7 @@ impl TermsChange {
     /// Creates a request that changes nothing.
     pub fn new(r#type: Name, identifier: Name) -> Self {
         let (plan, pending_plan, overrides, block, billing_period) = Default::default();
-        let (remove, remove_overrides, confirm) = Default::default();
+        let (remove, remove_overrides, remove_caps, confirm) = Default::default();
         Self {
             r#type,
             identifier,
@@ -405,6 +469,7 @@ impl TermsChange {
             billing_period,
             remove,
             remove_overrides,
+            remove_caps,
             confirm,
         }
     }
@@ -418,11 +483,17 @@ impl TermsChange {
             && self.billing_period.is_none()
             && self.remove.iter().all(|term| *term == Term::Block)
             && self.remove_overrides.is_empty()
+            && self.remove_caps.is_none()
+    }
+
+    /// Returns the overrides and, separately, the caps that the request sets.
+    pub fn split_overrides(&self) -> Terms {
+        Terms { overrides: self.overrides.clone(), ..Terms::default() }.with_separate_caps()
     }
 
     /// Applies the removals, and then the new terms. The caller must set the time of a plan that is pending for the end of
-    /// the period.
-    pub fn apply(&self, terms: &mut Terms) {
+    /// the period. Unless `has_separate_caps`, a cap is part of its override, as in 0.4.
+    pub fn apply(&self, terms: &mut Terms, has_separate_caps: bool) {
         for term in &self.remove {
             match term {
                 Term::Plan => terms.plan = None,
@@ -432,7 +503,16 @@ impl TermsChange {
             }
         }
         terms.overrides.retain(|key, _| !self.remove_overrides.iter().any(|name| **name == **key));
-        terms.overrides.extend(self.overrides.clone());
+        terms.retain_caps(|key, _| !self.remove_caps.iter().flatten().any(|name| **name == *key));
+        if has_separate_caps {
+            let Terms { overrides, caps, .. } = self.split_overrides();
+            terms.overrides.extend(overrides);
+            if let Some(caps) = caps {
+                terms.caps.get_or_insert_default().extend(caps);
+            }
+        } else {
+            terms.overrides.extend(self.overrides.clone());
+        }
         terms.plan = self.plan.clone().map(String::from).or(terms.plan.take());
         terms.block = self.block.or(terms.block);
         if let Some(BillingPeriod { anchor_time, time_zone }) = self.billing_period.clone() {

@@ -618,7 +618,7 @@ fn values() -> Vec<Seed> {
     let limits = [LimitChange::parse("tokens=9,soft,alert=80%").unwrap()].into();
     add("plan", 24, encoded(&PlanRecord { limits, updated_ms: 1_000, identifiers: 1 }));
     let mut terms = Terms::default();
-    serde_json::from_str::<TermsChange>(TERMS).unwrap().apply(&mut terms);
+    serde_json::from_str::<TermsChange>(TERMS).unwrap().apply(&mut terms, false);
     add("terms", 25, encoded(&TermsRecord { terms, updated_ms: 1_000 }));
     add("other-version", 0, vec![u8::MAX, 0]);
     for (name, batches) in batches() {

@@ -54,6 +54,13 @@ pub struct IdentifierTerms {
     pub terms: Terms,
 }
 
+impl IdentifierTerms {
+    /// Lists each cap both in `caps` and in `overrides`, whichever way it is stored.
+    pub fn new(identifier: String, terms: Terms) -> Self {
+        Self { identifier, terms: terms.with_separate_caps().with_caps_in_overrides() }
+    }
+}
+
 /// A page of the identifiers that have terms under a policy.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct TermsPage {

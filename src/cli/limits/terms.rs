@@ -11,7 +11,9 @@ use tallykeep_client::Request;
 use tallykeep_primitives::bounded::{Name, TimeMs};
 use tallykeep_primitives::calendar::{BillingPeriod, TimeZone};
 use tallykeep_primitives::limit::Limit;
-use tallykeep_primitives::terms::{Block, LimitChange, NewPendingPlan, Term, Terms, TermsChange};
+use tallykeep_primitives::terms::{
+    Block, Cap, LimitChange, NewPendingPlan, Term, Terms, TermsChange,
+};
 use tallykeep_primitives::time::{Time, parse_anchor};
 
 use super::plans::collect_changes;
@@ -60,7 +62,8 @@ enum Command {
     },
     /// Change limits for one identifier, on top of its plan.
     ///
-    /// Each change replaces the previous override of its limit.
+    /// Each change replaces the previous override of its limit. `overage=N` sets the identifier's spending cap, which is a
+    /// term of its own: setting or removing one of the two keeps the other.
     Override {
         #[command(flatten)]
         which: IdentifierArgs,
@@ -72,7 +75,7 @@ enum Command {
         /// The time is a duration from now (`24h`), the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
         #[arg(long = "expires-in", visible_alias = "expires-at", value_name = "TIME", value_parser = time::parse_future)]
         expires: Option<Time>,
-        /// Confirm that a spending cap is discarded, or that setting one discards the previous override's values.
+        /// Confirm that a permanent spending cap is replaced by one that expires.
         #[arg(long)]
         yes: bool,
     },
@@ -127,6 +130,9 @@ enum Command {
         /// Remove the override of this limit; repeat the option for several limits.
         #[arg(long = "override", value_name = "LIMIT", group = "terms")]
         overrides: Vec<Name>,
+        /// Remove the identifier's own spending cap for this limit; repeat the option for several limits.
+        #[arg(long = "cap", value_name = "LIMIT", group = "terms")]
+        caps: Option<Vec<Name>>,
         /// Confirm a change that ends an open period of a metered limit.
         #[arg(long)]
         yes: bool,
@@ -198,7 +204,16 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let billing_period = Some(BillingPeriod { anchor_time, time_zone: zone });
             TermsChange { billing_period, confirm: yes, ..which.into_change() }
         }
-        Command::Remove { which, plan, pending_plan, block, billing_period, overrides, yes } => {
+        Command::Remove {
+            which,
+            plan,
+            pending_plan,
+            block,
+            billing_period,
+            overrides,
+            caps,
+            yes,
+        } => {
             let terms = [
                 plan.then_some(Term::Plan),
                 pending_plan.then_some(Term::PendingPlan),
@@ -206,7 +221,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 billing_period.then_some(Term::BillingPeriod),
             ];
             let remove = terms.into_iter().flatten().collect();
-            TermsChange { remove, remove_overrides: overrides, confirm: yes, ..which.into_change() }
+            TermsChange {
+                remove,
+                remove_overrides: overrides,
+                remove_caps: caps,
+                confirm: yes,
+                ..which.into_change()
+            }
         }
     };
     print_terms(&context, Request::post(["terms"], serialize_change(&change)).repeatable()).await
@@ -269,6 +290,7 @@ fn to_row(IdentifierTerms { identifier, terms }: IdentifierTerms) -> [String; 2]
 
 /// Returns the kind and the value of each term that is set.
 fn describe_terms(terms: &Terms) -> Vec<(&'static str, String)> {
+    let terms = terms.clone().with_separate_caps();
     let until = |expires_ms: Option<u64>| {
         format!("until {}", expires_ms.map_or("removed".to_owned(), time::format_millis))
     };
@@ -279,6 +301,10 @@ fn describe_terms(terms: &Terms) -> Vec<(&'static str, String)> {
     }));
     for (key, change) in &terms.overrides {
         rows.push(("override", format!("{key}={change} {}", until(change.expires_time))));
+    }
+    for (key, Cap { overage, expires_time }) in terms.caps.iter().flatten() {
+        let change = LimitChange { overage: Some(*overage), ..LimitChange::default() };
+        rows.push(("cap", format!("{key}={change} {}", until(*expires_time))));
     }
     rows.extend(terms.block.map(|block| ("blocked", until(block.expires_time))));
     let BillingPeriod { anchor_time, time_zone } = terms.billing_period.clone().unwrap_or_default();

@@ -74,18 +74,20 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetTerms) -> ApplyResult<Outcome> 
     let key = keys::terms_key(policy.number, identifier);
     let stored: Option<TermsRecord> = read(&tx.rows, Table::Register, &key)?;
     let before = stored.clone().unwrap_or_default().advanced_to(now_ms).terms;
+    let has_separate_caps = *tx.version >= SINCE_0_5;
+    let before = if has_separate_caps { before.with_separate_caps() } else { before };
 
     // Compute and validate the new terms. A term whose time has already passed takes effect at once.
     let mut terms = before.clone();
-    change.apply(&mut terms);
+    change.apply(&mut terms, has_separate_caps);
     terms.advance_to(now_ms);
     for name in terms.plans() {
         if plan::find(&tx.rows, policy.number, name)?.is_none() {
             return Err(Rejection::UnknownPlan.into());
         }
     }
-    // Overrides outlive the limits that they name, so they need a bound of their own.
-    if terms.overrides.len() > COUNTS_MAX {
+    // Overrides and caps outlive the limits that they name, so they need a bound of their own.
+    if terms.overrides.len().max(terms.caps.iter().flatten().count()) > COUNTS_MAX {
         return Err(Rejection::LimitsFull.into());
     }
 
@@ -122,8 +124,9 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetTerms) -> ApplyResult<Outcome> 
     {
         return Err(Rejection::TermsFull.into());
     }
-    let after = record.terms.clone().into();
-    billed.actions.push(Action::Terms { before: before.into(), after, author: author.clone() });
+    let [before, after] =
+        [before, record.terms.clone()].map(|terms| terms.with_caps_in_overrides().into());
+    billed.actions.push(Action::Terms { before, after, author: author.clone() });
     replace_row(tx, keys::policy_key(*namespace, type_), policy, key, stored, record)?;
     billed.write(tx)?;
     Ok(Outcome::Done)

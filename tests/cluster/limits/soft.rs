@@ -118,8 +118,55 @@ async fn capped_limit_is_reported_like_a_hard_one_with_its_cap_and_overage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cap_and_allowance_do_not_overwrite_each_other_without_a_confirmation() {
+async fn fallback_is_told_to_enforce_the_larger_of_the_allowance_and_the_cap() {
     let cluster = TestCluster::start_single().await;
+    cluster.command_ok("policy put api tokens=10/year,metered,soft").await;
+    cluster.command_ok("plans put api pro tokens=100,overage=50").await;
+    cluster.command_ok("terms plan api planned pro").await;
+    cluster.command_ok("terms override api capped tokens=overage=500").await;
+    let checks = ["planned", "capped"].map(|name| json!({"type": "api", "identifier": name}));
+    let response =
+        cluster.api().post(1, "/check/batch", json!({"checks": checks}).to_string()).await.json();
+    let listed =
+        response["policies"].as_array().unwrap().iter().filter(|one| one["limits"].is_array());
+    let limits = listed.map(|one| {
+        (one["limits"][0]["requests"].as_u64().unwrap(), one["limits"][0]["soft"] == true)
+    });
+    assert_eq!(Vec::from_iter(limits), [(10, true), (100, false), (500, false)], "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn customers_cap_and_allowance_are_changed_independently() {
+    let cluster = TestCluster::start_single().await;
+    cluster.command_ok("policy put api tokens=10/year,metered,soft,overage=20").await;
+    for (command, allowance, cap) in [
+        ("override api u tokens=200", 200, 20),
+        ("override api u tokens=overage=5", 200, 5),
+        ("override api u tokens=300 --expires-in 1h", 300, 5),
+        ("remove api u --override tokens", 10, 5),
+        ("override api u tokens=400,overage=7", 400, 7),
+        ("remove api u --cap tokens", 400, 20),
+    ] {
+        let printed = cluster.command_ok(&format!("terms {command}")).await;
+        let limit = format!("tokens={allowance}/year,metered,soft,overage={cap}");
+        assert!(printed.trim_end().ends_with(&limit), "{command}: {printed}");
+        // Programs that were written for 0.4 read the cap from the override.
+        let terms = cluster.api().get_json(1, "/terms?type=api&identifier=u").await;
+        let own_cap = json!((cap != 20).then_some(cap));
+        assert_eq!(terms["caps"]["tokens"]["overage"], own_cap, "{command}");
+        assert_eq!(terms["overrides"]["tokens"]["overage"], own_cap, "{command}");
+    }
+
+    cluster.command_ok("terms override api u tokens=overage=5").await;
+    let temporary = "terms override api u tokens=overage=9 --expires-in 1h";
+    let (code, _, error) = cluster.command(temporary).await;
+    assert!(code == Some(4) && error.contains("permanent cap of 5"), "{error}");
+    cluster.command_ok(&format!("{temporary} --yes")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cap_in_a_policy_a_plan_or_an_override_of_0_4_is_not_lost_without_a_confirmation() {
+    let cluster = TestCluster::start_as(Setup::single("version_max = 3")).await;
     cluster.command_ok("policy put api tokens=10/year,metered,soft,overage=20").await;
     cluster.command_ok("plans put api pro tokens=100,overage=50").await;
     cluster.command_ok("terms plan api u pro").await;

@@ -322,16 +322,28 @@ fn local_policy_limits(api: &Api, checks: &[&Check]) -> io::Result<PolicyLimits>
 /// Describes the rule of an identifier or, without one, of a policy or a plan. A billing period alone gives an identifier no
 /// limits of its own, because a fallback does not follow the cluster's periods.
 fn to_applied_limits(type_: &str, identifier: Option<&str>, rule: &Rule) -> api::AppliedLimits {
-    let has_limits = identifier.is_none() || !rule.terms.overrides.is_empty();
+    let has_limits =
+        identifier.is_none() || !rule.terms.overrides.is_empty() || rule.terms.caps.is_some();
     api::AppliedLimits {
         r#type: type_.to_owned(),
         identifier: identifier.map(str::to_owned),
         plan: rule.terms.plan.clone(),
         limits: match rule.is_blocked() {
             true => Some(vec![Limit::new(0, 1000)]),
-            false => has_limits.then(|| rule.limits.to_vec()),
+            false => has_limits.then(|| rule.limits.iter().map(to_fallback_limit).collect()),
         },
         expires_time: rule.terms.next_change_ms(),
+    }
+}
+
+/// Returns a limit as a client's fallback should enforce it. A fallback ignores soft limits and knows neither usage nor
+/// credits, so a capped limit becomes a hard one. Its amount may be the cap, because the allowance is often 0.
+fn to_fallback_limit(limit: &Limit) -> Limit {
+    match limit.overage_cap() {
+        Some(cap) => {
+            Limit { requests: limit.requests.max(cap), soft: false, overage: None, ..limit.clone() }
+        }
+        None => limit.clone(),
     }
 }
 

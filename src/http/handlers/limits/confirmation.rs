@@ -9,7 +9,7 @@ use tallykeep_machine::limits::policy::StoredPolicy;
 use tallykeep_machine::{PolicyUse, View};
 use tallykeep_primitives::error::Result;
 use tallykeep_primitives::limit::Limit;
-use tallykeep_primitives::terms::{LimitChange, LimitChanges, OverageCap};
+use tallykeep_primitives::terms::{Cap, LimitChange, LimitChanges, OverageCap, Terms};
 
 use crate::base::error::{confirmation_error, describe_policy_in_use};
 
@@ -139,8 +139,22 @@ fn list_plan_losses(
     losses
 }
 
-/// Lists the caps that a plan or an override would lose without stating so, and the values that setting a cap would discard.
-/// Each is replaced as a whole, but its cap and its allowance often have different authors, such as a customer and support.
+/// Lists the permanent caps of an identifier that the caps in `new` would replace with temporary ones.
+pub(super) fn list_shortened_caps(old: &Terms, new: &Terms) -> Vec<String> {
+    let temporary = new.caps.iter().flatten().filter(|(_, cap)| cap.expires_time.is_some());
+    let describe = |(key, _): (&String, _)| match old.caps.as_ref()?.get(key)? {
+        Cap { overage: OverageCap(Some(cap)), expires_time: None } => Some(format!(
+            "The permanent cap of {cap} for {key} would be replaced, so the customer would lose its cap when the new one expires."
+        )),
+        _ => None,
+    };
+    temporary.filter_map(describe).collect()
+}
+
+/// Lists the caps that a plan would lose without stating so, and the values that setting a cap would discard, because a plan
+/// is replaced as a whole.
+///
+/// SINCE_0_5: Until the switch, this also applies to overrides.
 pub(super) fn list_cap_losses(before: &LimitChanges, after: &LimitChanges) -> Vec<String> {
     let mut losses = Vec::new();
     for (key, new) in after {

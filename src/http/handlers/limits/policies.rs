@@ -293,7 +293,7 @@ pub(crate) async fn list_terms(
     let mut rows = api.cluster.read(read).await?.ok_or_else(|| target.missing_error())?;
     let cursor = (rows.len() > limit).then(|| rows.remove(limit).0);
     let rows = rows.into_iter().filter(|(_, terms)| !terms.is_empty());
-    let identifiers = rows.map(|(identifier, terms)| IdentifierTerms { identifier, terms });
+    let identifiers = rows.map(|(identifier, terms)| IdentifierTerms::new(identifier, terms));
     Ok(json_response(&TermsPage { identifiers: identifiers.collect(), cursor }))
 }
 

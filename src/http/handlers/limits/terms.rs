@@ -14,7 +14,7 @@ use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::{Limit, validate_anchor_time};
 use tallykeep_primitives::scopes::Scopes;
-use tallykeep_primitives::terms::{LimitChange, Term, TermsChange};
+use tallykeep_primitives::terms::{Term, TermsChange};
 
 use super::rejections::{EXAMPLE_LIMIT, describe_missing_policy, format_names};
 use super::{confirmation, envoy};
@@ -57,7 +57,8 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
     let changes_override_or_block = change.block.is_some()
         || change.remove.contains(&Term::Block)
         || !change.overrides.is_empty()
-        || !change.remove_overrides.is_empty();
+        || !change.remove_overrides.is_empty()
+        || change.remove_caps.is_some();
     // An unmetered policy, such as one for logins, protects the service. This check only guards it against a billing
     // system's mistakes: the scope `billing` can still lift its limits with a refund, a plan or a billing period.
     let is_metered = before.limits.iter().any(|limit| limit.metered);
@@ -70,7 +71,11 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
     if !has_policy {
         api.proposer.require_version(SINCE_0_5).await?;
     }
-    let losses = confirmation::list_cap_losses(&before.entry.terms.overrides, &change.overrides);
+    let losses = if scope.version >= SINCE_0_5 {
+        confirmation::list_shortened_caps(&before.entry.terms, &change.split_overrides())
+    } else {
+        confirmation::list_cap_losses(&before.entry.terms.overrides, &change.overrides)
+    };
     if !losses.is_empty() && !change.confirm {
         return Err(error::confirmation_error(&losses).into());
     }
@@ -112,7 +117,7 @@ fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result
     let TermsChange { plan, pending_plan, overrides, block, billing_period, .. } = change;
     for (key, limit) in overrides {
         limit.validate(key, &before.limits).map_err(|why| format!("overrides: {why}"))?;
-        if *limit == (LimitChange { expires_time: limit.expires_time, ..LimitChange::default() }) {
+        if limit.is_empty() {
             return Err(format!(
                 "overrides: {key}: must not be empty; to end an override, use removeOverrides"
             ));
@@ -125,6 +130,13 @@ fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result
     if let Some(key) = change.remove_overrides.iter().find(|key| !is_known(key)) {
         return Err(format!("removeOverrides: the policy has no limit {}", &**key));
     }
+    let remove_caps = change.remove_caps.as_deref();
+    if remove_caps.is_some_and(|keys| keys.is_empty() || !keys.iter().all(|key| is_known(key))) {
+        return Err(
+            "removeCaps: expected the names of one or more of the policy's limits".to_owned()
+        );
+    }
+    let new = change.split_overrides();
     let is_set = |term: &Term| match term {
         Term::Plan => plan.is_some(),
         Term::PendingPlan => pending_plan.is_some(),
@@ -132,7 +144,10 @@ fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result
         Term::BillingPeriod => billing_period.is_some(),
     };
     if change.remove.iter().any(is_set)
-        || change.remove_overrides.iter().any(|key| overrides.contains_key(&**key))
+        || change.remove_overrides.iter().any(|key| new.overrides.contains_key(&**key))
+        || new.caps.is_some_and(|caps| {
+            remove_caps.unwrap_or_default().iter().any(|key| caps.contains_key(&**key))
+        })
     {
         return Err("a term cannot be both set and removed".to_owned());
     }
@@ -177,6 +192,6 @@ async fn read_terms(
     let warning = (found != Found::Policy).then(|| {
         format!("the type {type_:?} has no policy, so a block stops only checks that pass exactly this type with their own limits")
     });
-    let entry = IdentifierTerms { identifier: identifier.to_owned(), terms };
+    let entry = IdentifierTerms::new(identifier.to_owned(), terms);
     Ok((TermsResponse { r#type: type_.to_owned(), entry, limits: limits.into(), warning }, found))
 }

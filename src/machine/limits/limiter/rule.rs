@@ -67,12 +67,20 @@ impl Rule<'static> {
 
         // The plan is applied first, so that an override takes precedence.
         let mut limits = Vec::from(policy.limits);
-        if plan.is_some() || !terms.overrides.is_empty() {
+        if plan.is_some() || !terms.overrides.is_empty() || terms.caps.is_some() {
             for limit in &mut limits {
                 let key = limit.key();
                 let from_plan = plan.as_ref().and_then(|plan| plan.limits.get(&*key));
                 let from_override = terms.overrides.get(&*key);
-                LimitChange::apply_all(from_plan.into_iter().chain(from_override), limit);
+                let cap = terms.caps.as_ref().and_then(|caps| caps.get(&*key));
+                let from_cap = cap.map(|cap| LimitChange {
+                    overage: Some(cap.overage),
+                    ..LimitChange::default()
+                });
+                LimitChange::apply_all(
+                    from_plan.into_iter().chain(from_override).chain(&from_cap),
+                    limit,
+                );
             }
         }
 

@@ -146,6 +146,8 @@ pub(super) enum MachineCommand {
         #[arg(key)] remove: Option<String>,
         /// Removes the override of the limit with this name.
         #[arg(key)] restore: Option<Name>,
+        /// Removes the cap of the limit with this name.
+        #[arg(key)] uncap: Option<Name>,
         #[arg(key)] author: Option<String>,
     },
 
@@ -390,6 +392,7 @@ impl Runner {
                 confirm,
                 remove,
                 restore,
+                uncap,
                 author,
             } => {
                 let type_ = type_.as_deref().unwrap_or(DEFAULT_TYPE).parse()?;
@@ -410,6 +413,7 @@ impl Runner {
                     change.remove.push(serde_json::from_value(term.into())?);
                 }
                 change.remove_overrides.extend(restore);
+                change.remove_caps = uncap.map(|name| vec![name]);
                 Command::One(Operation::SetTerms(SetTerms { namespace, change, author }.into()))
             }
 

@@ -313,6 +313,10 @@ pub(super) fn format_terms(terms: &tallykeep_primitives::terms::Terms) -> String
         format!("then {} from {}", pending.plan.as_deref().unwrap_or("none"), pending.time)
     }));
     parts.extend(format_changes(&terms.overrides));
+    for (key, cap) in terms.caps.iter().flatten() {
+        let amount = cap.overage.0.map_or("unlimited".to_owned(), |amount| amount.to_string());
+        parts.push(format!("cap {key}={amount}{}", format_expiry(cap.expires_time)));
+    }
     parts.extend(terms.block.map(|block| format!("blocked{}", format_expiry(block.expires_time))));
     if let Some(BillingPeriod { anchor_time, time_zone }) = &terms.billing_period {
         parts.extend(anchor_time.map(|ms| format!("anchor {ms}")));

@@ -14,7 +14,9 @@ use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::calendar::{BillingPeriod, Period};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits};
-use tallykeep_primitives::terms::{Block, LimitChanges, NewPendingPlan, Term, TermsChange};
+use tallykeep_primitives::terms::{
+    Block, LimitChange, LimitChanges, NewPendingPlan, Term, TermsChange,
+};
 
 use crate::tests::server::{Server, TestResult, empty_terms_change, parse_changes};
 use crate::{Outcome, Rejection};
@@ -82,6 +84,8 @@ struct Customer {
     plan: Option<&'static str>,
     pending: Option<Pending>,
     overrides: LimitChanges,
+    /// The spending caps, which set nothing but `overage`.
+    caps: LimitChanges,
     /// When the customer is unblocked. `u64::MAX` means that the customer is blocked permanently.
     blocked_until_ms: Option<u64>,
     billing_period: Option<BillingPeriod>,
@@ -198,7 +202,11 @@ impl Catalog {
     /// Returns the next time at which one of a customer's terms expires or takes effect.
     pub(super) fn next_change_ms(&self, identifier: u8) -> Option<u64> {
         let customer = &self.customers[usize::from(identifier)];
-        let ends = customer.overrides.values().filter_map(|change| change.expires_time);
+        let ends = customer
+            .overrides
+            .values()
+            .chain(customer.caps.values())
+            .filter_map(|change| change.expires_time);
         let ends = ends.chain(customer.blocked_until_ms).filter(|end_ms| *end_ms < u64::MAX);
         ends.chain(customer.pending.map(|pending| pending.at_ms)).min()
     }
@@ -208,6 +216,7 @@ impl Catalog {
             while let Some(due_ms) = self.next_change_ms(identifier).filter(|ms| *ms <= now_ms) {
                 let customer = &mut self.customers[usize::from(identifier)];
                 customer.overrides.retain(|_, change| change.expires_time != Some(due_ms));
+                customer.caps.retain(|_, change| change.expires_time != Some(due_ms));
                 customer.blocked_until_ms.take_if(|until_ms| *until_ms == due_ms);
                 if let Some(pending) = customer.pending.take_if(|pending| pending.at_ms == due_ms) {
                     customer.plan = pending.plan;
@@ -231,8 +240,10 @@ impl Catalog {
         let mut limits = self.policy.as_ref()?.to_vec();
         for limit in &mut limits {
             let key = limit.key().into_owned();
-            for change in
-                plan.into_iter().chain([&customer.overrides]).flat_map(|all| all.get(&key))
+            for change in plan
+                .into_iter()
+                .chain([&customer.overrides, &customer.caps])
+                .flat_map(|all| all.get(&key))
             {
                 limit.requests = change.requests.unwrap_or(limit.requests);
                 limit.soft = change.soft.unwrap_or(limit.soft);
@@ -287,12 +298,26 @@ impl Customer {
                     .overrides
                     .values_mut()
                     .for_each(|limit| limit.expires_time = to_time(duration_ms));
-                self.overrides.extend(request.overrides.clone());
+                for (key, mut change) in request.overrides.clone() {
+                    let empty =
+                        LimitChange { expires_time: change.expires_time, ..LimitChange::default() };
+                    if let overage @ Some(_) = change.overage.take() {
+                        self.caps.insert(key.clone(), LimitChange { overage, ..empty.clone() });
+                    }
+                    if change != empty {
+                        self.overrides.insert(key, change);
+                    }
+                }
             }
             Change::Restore { change } => {
-                for key in parse_changes(&change).keys() {
-                    self.overrides.remove(key);
-                    request.remove_overrides.push(key.parse().unwrap());
+                for (key, change) in parse_changes(&change) {
+                    if change.overage.is_some() {
+                        self.caps.remove(&key);
+                        request.remove_caps.get_or_insert_default().push(key.parse().unwrap());
+                    } else {
+                        self.overrides.remove(&key);
+                        request.remove_overrides.push(key.parse().unwrap());
+                    }
                 }
             }
             Change::Block { duration_ms } => {
