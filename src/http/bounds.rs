@@ -186,5 +186,5 @@ const _: () = assert!(
 /// After this time, a redaction stops searching the archive, and returns a cursor.
 pub(crate) const ARCHIVE_SEARCH_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long `/admin/denials` waits for another node.
+/// How long `/admin/denials` and `/admin/activity` wait for another node.
 pub(crate) const DENIALS_TIMEOUT: Duration = Duration::from_secs(1);

@@ -226,10 +226,12 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("objects", "List the objects of a binding", |it| it.response_body::<api::Objects>()),
         get("/admin/objects/{object}", READ_OR_ADMIN, inspect::show_object).mark_audit_read()
             .openapi_doc("object", "Show the contents of an object", |it| it.response_body::<api::ObjectDetails>()),
-        get("/admin/limiters/top", READ_OR_ADMIN, limiters::list_most_denied).mark_node_local()
+        get("/admin/limiters/top", READ_OR_ADMIN, denials::list_most_denied).mark_node_local()
             .openapi_doc("topLimiters", "List the limiters that deny the most requests on this node", operations::describe_top_limiters),
         get("/admin/limiters/{object}", READ_OR_ADMIN, limiters::show).object_class(RateLimiter)
             .openapi_doc("limiter", "Show a limiter, without counting a request", |it| it.response_body::<api::Limiter>()),
+        get("/admin/activity", READ_OR_ADMIN, denials::show_activity).mark_node_local()
+            .openapi_doc("activity", "Count the checks of all reachable nodes, and list the limiters that deny the most", |it| it.response_body::<api::Activity>()),
         get("/admin/denials", READ_OR_ADMIN, denials::list)
             .openapi_doc("denials", "List the recent denials of an identifier, from all reachable nodes", |it| it.response_body::<api::Denials>()),
         get("/admin/tail", READ_OR_ADMIN, tail::tail_requests).mark_node_local()

@@ -43,6 +43,7 @@ use tokio::time::Instant;
 pub use admission::run_for_client;
 pub use file::NodeFile;
 pub use leader::{LeaderQueue, SubmitError};
+pub use observe::CheckCounts;
 pub use top_k::{Denials, LimiterDenials};
 
 use tallykeep_machine::{

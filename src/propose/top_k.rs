@@ -121,7 +121,7 @@ struct Estimate {
 }
 
 /// A limiter, and the estimated number of checks that it has denied.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimiterDenials {
     /// The limiter.
     pub object: ObjectRef,

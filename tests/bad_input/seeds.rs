@@ -392,6 +392,17 @@ fn messages() -> Vec<Seed> {
     };
     let denials = vec![(Namespace::new("n").object("api:acme"), denials)];
     add("denied", reply(tallykeep_http::calls::DENIALS.kind()), encoded(&denials));
+    let activity = tallykeep_http::calls::ACTIVITY.kind();
+    add("activity", activity, encoded(&Some(Namespace::new("n").id())));
+    let ranked = tallykeep_propose::LimiterDenials {
+        object: Namespace::new("n").object("api:acme"),
+        identifier: "acme".to_owned(),
+        denied: 3,
+        denied_min: 2,
+        would_deny: false,
+    };
+    let counts = tallykeep_propose::CheckCounts::default();
+    add("active", reply(activity), encoded(&(counts, vec![ranked])));
     add("cosign", COSIGN.kind(), encoded(&head_request));
     add("cosigned", reply(COSIGN.kind()), encoded(&(Some([1u8; 32]), Some(vec![2u8; 76]))));
     add("log-key", LOG_KEY.kind(), encoded(&vec![[3u8; 32]]));

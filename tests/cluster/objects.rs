@@ -200,7 +200,8 @@ async fn limiter_inspection_reports_the_same_remaining_count_and_reset_time_as_t
     api.get(1, "/admin/limiters/AUDIT_LOGGER/name/2024-01-15").await.problem(404, "not_found");
 }
 
-/// Each node counts only the checks that it denied itself, so `objects top` must query all nodes.
+/// Each node counts only the checks that it denied itself, so `objects top` must include all nodes, even if it
+/// knows only one.
 #[tokio::test]
 async fn top_command_sums_the_denial_counts_of_all_nodes() {
     let cluster = TestCluster::start().await;
@@ -225,13 +226,8 @@ async fn top_command_sums_the_denial_counts_of_all_nodes() {
         let others = usize::from(node == 2);
         assert_eq!(top["limiters"].as_array().expect("limiters").len(), 1 + others, "{top}");
     }
-    let endpoints: Vec<_> = api.ids().flat_map(|id| ["--endpoint", api.url(id)]).collect();
-    let command = async |words: &str| {
-        let words: Vec<_> = words.split(' ').collect();
-        run(&[&words[..], &endpoints].concat()).output().await
-    };
-    let (code, stdout, stderr) = command("objects top").await;
-    assert_eq!(code, Some(0), "{stderr}");
+    let (code, stdout, stderr) = run(&["objects", "top", "--endpoint", api.url(1)]).output().await;
+    assert_eq!((code, stderr.as_str()), (Some(0), ""));
     let lines: Vec<_> = stdout.lines().skip(1).collect();
     assert_eq!(
         lines,

@@ -636,6 +636,58 @@ pub struct TopLimiter {
     pub would_deny: bool,
 }
 
+impl TopLimiter {
+    /// Adds up the rankings of several nodes, and returns the `limit` limiters with the most denials.
+    pub fn merge(limiters: impl IntoIterator<Item = Self>, limit: usize) -> Vec<Self> {
+        let mut all = BTreeMap::<_, Self>::new();
+        for one in limiters {
+            let key = (one.binding.clone(), one.id.clone(), one.identifier.clone(), one.would_deny);
+            let Self { denied, denied_min, .. } = one;
+            let sum = all.entry(key).or_insert(Self { denied: 0, denied_min: 0, ..one });
+            sum.denied += denied;
+            sum.denied_min += denied_min;
+        }
+        let mut sums: Vec<Self> = all.into_values().collect();
+        sums.sort_by_key(|one| std::cmp::Reverse(one.denied));
+        sums.truncate(limit);
+        sums
+    }
+}
+
+/// The checks of the whole cluster, and the limiters that denied the most of them.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Activity {
+    /// The checks of each node that responded, in all bindings, ordered by node.
+    pub nodes: Vec<NodeChecks>,
+    /// The nodes whose checks and denials are missing. The response is complete only if this list is empty.
+    pub missing_nodes: Vec<u64>,
+    /// Whether the other nodes were not asked, because the cluster has not switched to release 0.5 yet.
+    pub upgrading: bool,
+    /// The time since which the denials in `limiters` are counted, in ms since the Unix epoch.
+    pub since_time: u64,
+    /// The limiters, with the most denials first. Each node contributes its first 100.
+    pub limiters: Vec<TopLimiter>,
+}
+
+/// The checks and reservations that one node has answered. A restart resets the counts.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"node": 1, "startTime": 1_795_441_800_000_u64, "elapsedMs": 344_218, "allowed": 52_000,
+    "denied": 1200}))]
+pub struct NodeChecks {
+    /// The node's id.
+    pub node: u64,
+    /// When counting began, in ms since the Unix epoch. Two counts are comparable only if this time is the same.
+    pub start_time: u64,
+    /// The time since counting began, in ms, on a clock that never jumps.
+    pub elapsed_ms: u64,
+    /// The number of allowed checks, including those that a soft limit would have denied.
+    pub allowed: u64,
+    /// The number of denied checks.
+    pub denied: u64,
+}
+
 /// A request to store the limits of a `type`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"limits": [{"requests": 100, "windowMs": 60000}]}))]

@@ -1,18 +1,17 @@
 //! `tallykeep objects`: lists objects, and shows their contents, the state of a limiter, and the limiters with the most
 //! denials.
 //!
-//! All commands are read-only, so a request fails over from node to node until one responds. Only the denial counts are
-//! requested from every node, because each node counts only the denials of its own clients.
+//! All commands are read-only, so a request fails over from node to node until one responds.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
-    Binding, Bindings, Limiter, ObjectDetails, Objects, Row, TopLimiter, TopLimiters,
+    Activity, Binding, Bindings, Limiter, ObjectDetails, Objects, Row, TopLimiter, TopLimiters,
 };
 use tallykeep_client::{Client, Request, Response};
 use tallykeep_primitives::bounds::{OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
+use tallykeep_primitives::error::Code;
 
 use crate::bounds::COMMAND_CELL_COLUMNS;
 use crate::error::format_error;
@@ -75,7 +74,7 @@ enum Command {
     },
     /// List the limiters that denied the most requests in the last few minutes.
     ///
-    /// The counts cover the last five to ten minutes, on all nodes in `--endpoint`. Requests that a soft limit would have
+    /// The counts cover the last five to ten minutes, in the whole cluster. Requests that a soft limit would have
     /// denied are counted in separate rows, which are marked `(would deny)`.
     Top {
         /// Only list limiters of this binding.
@@ -228,8 +227,40 @@ impl Context {
         }
     }
 
-    /// Fetches the denial counts from every node, sums them, and prints the top limiters.
+    /// Prints the limiters with the most denials in the whole cluster.
     async fn print_top_limiters(&self, binding: Option<String>, limit: u64) -> Result<(), Error> {
+        let request = Request::get(["admin", "activity"])
+            .parameter("limit", limit)
+            .parameters([("binding", binding.clone())]);
+        let activity = match self.client.call(&request).await?.json::<Activity>() {
+            Ok(activity) => Some(activity),
+            // A node of 0.4 does not have the route.
+            Err(error) if error.code() == Some(Code::NotFound.as_str()) => None,
+            Err(error) => return Err(error.into()),
+        };
+        let top = match activity {
+            Some(Activity { upgrading: false, missing_nodes, since_time, limiters, .. }) => {
+                for node in missing_nodes {
+                    errln!("tallykeep: node {node} did not respond, so its denials are missing");
+                }
+                TopLimiters { node: None, since_time, limiters }
+            }
+            _ => self.sum_top_limiters(binding, limit).await?,
+        };
+        let text = match self.as_json {
+            true => to_json(&top) + "\n",
+            false => format_top_limiters(top.since_time, &top.limiters),
+        };
+        terminal::print(text.as_bytes())?;
+        Ok(())
+    }
+
+    /// Sums the denial counts of the endpoints, because nodes do not ask each other before `SINCE_0_5`.
+    async fn sum_top_limiters(
+        &self,
+        binding: Option<String>,
+        limit: u64,
+    ) -> Result<TopLimiters, Error> {
         let top = Request::get(["admin", "limiters", "top"])
             .parameter("limit", TOP_LIMIT_MAX)
             .parameters([("binding", binding)]);
@@ -240,35 +271,16 @@ impl Context {
                 Err(error) => errln!("tallykeep: skipping {node}: {}", format_error(&error)),
             }
         }
-        if tops.is_empty() {
+        let Some(since_time) = tops.iter().map(|top| top.since_time).min() else {
             return Err(Error::Cluster("no node responded".to_owned()));
-        }
-        let since_time = tops.iter().map(|top| top.since_time).min().unwrap_or_default();
-        let limiters = merge_top_limiters(tops, usize::try_from(limit).unwrap_or(usize::MAX));
-        let text = match self.as_json {
-            true => to_json(&TopLimiters { node: None, since_time, limiters }) + "\n",
-            false => format_top_limiters(since_time, &limiters),
         };
-        terminal::print(text.as_bytes())?;
-        Ok(())
+        errln!(
+            "tallykeep: until the cluster switches to 0.5, only the endpoints' denials are counted"
+        );
+        let limiters = tops.into_iter().flat_map(|top| top.limiters);
+        let limiters = TopLimiter::merge(limiters, usize::try_from(limit).unwrap_or(usize::MAX));
+        Ok(TopLimiters { node: None, since_time, limiters })
     }
-}
-
-/// Sums the denial counts of all nodes, and returns the `limit` limiters with the most denials.
-fn merge_top_limiters(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
-    let mut all = BTreeMap::<_, TopLimiter>::new();
-    for one in tops.into_iter().flat_map(|top| top.limiters) {
-        let key = (one.binding.clone(), one.id.clone(), one.identifier.clone(), one.would_deny);
-        let denied = one.denied;
-        let denied_min = one.denied_min;
-        let sum = all.entry(key).or_insert(TopLimiter { denied: 0, denied_min: 0, ..one });
-        sum.denied += denied;
-        sum.denied_min += denied_min;
-    }
-    let mut sums: Vec<TopLimiter> = all.into_values().collect();
-    sums.sort_by_key(|one| std::cmp::Reverse(one.denied));
-    sums.truncate(limit);
-    sums
 }
 
 fn format_bindings(bindings: Vec<Binding>) -> String {
@@ -362,12 +374,9 @@ mod tests {
 
     #[test]
     fn the_ranking_of_most_denied_limiters_sums_the_denials_of_all_nodes() {
-        let top = |limiters| TopLimiters { node: Some(1), since_time: 0, limiters };
-        let tops = vec![
-            top(vec![denied("a", "u", 5, 4), denied("b", "u", 6, 6)]),
-            top(vec![denied("a", "u", 3, 3), denied("a", "v", 1, 1)]),
-        ];
-        let limiters = merge_top_limiters(tops, 2);
+        let first = [denied("a", "u", 5, 4), denied("b", "u", 6, 6)];
+        let second = [denied("a", "u", 3, 3), denied("a", "v", 1, 1)];
+        let limiters = TopLimiter::merge([first, second].concat(), 2);
         let counts: Vec<_> =
             limiters.iter().map(|one| (&*one.id, one.denied, one.denied_min)).collect();
         assert_eq!(counts, [("a", 8, 7), ("b", 6, 6)]);
@@ -381,10 +390,9 @@ mod tests {
     #[test]
     fn the_ranking_of_most_denied_limiters_shows_soft_limit_violations_in_separate_rows() {
         let soft = TopLimiter { would_deny: true, ..denied("a", "u", 2, 2) };
-        let limiters = vec![soft, denied("a", "u", 1, 1)];
-        let top = TopLimiters { node: Some(1), since_time: 0, limiters };
+        let top = [soft, denied("a", "u", 1, 1)];
         assert_eq!(
-            format_top_limiters(0, &merge_top_limiters(vec![top.clone(), top], 9)),
+            format_top_limiters(0, &TopLimiter::merge([top.clone(), top].concat(), 9)),
             "since 1970-01-01T00:00:00.000Z\nDENIALS         BINDING  NAME  IDENTIFIER\n\
              4 (would deny)  B        a     u\n2               B        a     u\n"
         );

@@ -229,7 +229,7 @@ parameters! {
         r#type: Option<Name>,
     }
 
-    /// The parameters of `GET /admin/limiters/top`.
+    /// The parameters of `GET /admin/limiters/top` and `GET /admin/activity`.
     struct TopParameters {
         /// Only limiters of this binding.
         binding: Option<String>,

@@ -2,8 +2,9 @@
 
 use tallykeep_api_types::Erasure;
 use tallykeep_archive::Failure;
-use tallykeep_machine::ObjectRef;
-use tallykeep_propose::{Denials, Proposer};
+use tallykeep_machine::{NamespaceId, ObjectRef};
+use tallykeep_primitives::bounds::TOP_LIMIT_MAX;
+use tallykeep_propose::{CheckCounts, Denials, LimiterDenials, Proposer};
 use tallykeep_raft::Node;
 
 use super::api::Monitored;
@@ -13,6 +14,8 @@ tallykeep_peer::calls! {
     COPIES = 96: () => Erasure;
     /// Requests the denials of an identifier that the peer remembers.
     DENIALS = 97: String => Vec<(ObjectRef, Denials)>;
+    /// Requests the peer's counts of checks, and its limiters with the most denials, optionally in one namespace.
+    ACTIVITY = 98: Option<NamespaceId> => (CheckCounts, Vec<LimiterDenials>);
 }
 
 /// Registers the handlers of these calls.
@@ -24,6 +27,9 @@ pub fn add_routes(
 ) {
     router.register(DENIALS, proposer, async |proposer, _, identifier: String| {
         Ok(proposer.find_denials(&identifier))
+    });
+    router.register(ACTIVITY, proposer, async |proposer, _, namespace| {
+        Ok((CheckCounts::read(), proposer.top_denied(namespace, TOP_LIMIT_MAX).1))
     });
     let state = (node.clone(), monitored.clone());
     router.register(COPIES, &state, async |(node, it), _, ()| Ok(report_copies(&node, &it).await));

@@ -164,7 +164,7 @@ pub(crate) fn describe_grants(operation: Operation<'_>) -> Operation<'_> {
 
 pub(crate) fn describe_top_limiters(operation: Operation<'_>) -> Operation<'_> {
     operation
-        .description("Covers the last five to ten minutes. Each node has its own counts.")
+        .description("Covers the last five to ten minutes. Each node has its own counts, which `/admin/activity` adds up.")
         .response_body::<api::TopLimiters>()
 }
 

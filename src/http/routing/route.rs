@@ -37,7 +37,7 @@ pub(crate) struct Route {
     pub(crate) is_idempotent: bool,
     /// Whether the admin audit log records each request.
     pub(crate) is_recorded: bool,
-    /// Whether the response uses only this node's local data, and does not need the cluster.
+    /// Whether the response uses only data that nodes keep for themselves, and so needs no quorum.
     pub(crate) is_node_local: bool,
     /// Whether the route returns audit entries. With `auth.record_reads`, such requests are recorded too.
     pub(crate) returns_entries: bool,

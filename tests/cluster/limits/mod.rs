@@ -1,5 +1,6 @@
 //! Tests rate limiting and billing on real clusters.
 
+mod activity;
 mod billing;
 mod blocks;
 mod confirmations;

@@ -187,7 +187,7 @@ async fn cap_in_a_policy_a_plan_or_an_override_of_0_4_is_not_lost_without_a_conf
 }
 
 /// Encodes a string or a nested message as a protobuf field. `content` must be under 128 bytes.
-fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
+pub(super) fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     let content = content.as_ref();
     [&[(number << 3) | 2, u8::try_from(content.len()).unwrap()][..], content].concat()
 }

@@ -179,6 +179,8 @@ def check_before_switch(site, stage):
     check_blocks_wait_for_switch(site)
     for line in INSPECTIONS:
         assert site.run(OLD, line).stdout == site.run(NEW, line).stdout, line
+    for node in site.releases:
+        assert "DENIALS" in site.run(NEW, "objects top", node=node).stdout
     releases = {node["id"]: node["release"] for node in site.read_status(NEW)["nodes"]}
     assert releases == {node: release.number for node, release in site.releases.items()}
     archive_entry(site, stage)

@@ -1,6 +1,7 @@
-//! `GET /admin/denials`: why the requests of an identifier were denied.
+//! `/admin/denials`, `/admin/activity` and `/admin/limiters/top`: how many checks were denied, whose, and why.
 //!
-//! A denial changes no replicated state. Only the node that sent it remembers it, so this handler asks all nodes.
+//! A denial changes no replicated state. Only the node that sent it remembers it, so a view of the cluster must ask all
+//! nodes.
 
 use std::cmp::Reverse;
 
@@ -9,36 +10,106 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use tallykeep_api_types as api;
-use tallykeep_machine::ObjectRef;
-use tallykeep_propose::Denials;
+use tallykeep_machine::{NamespaceId, ObjectRef, SINCE_0_5};
+use tallykeep_peer::CallError;
+use tallykeep_primitives::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
+use tallykeep_primitives::error::Result;
+use tallykeep_propose::{CheckCounts, Denials, LimiterDenials};
 
 use crate::base::error::HttpResult;
-use crate::base::parameters::DenialsParameters;
+use crate::base::parameters::{DenialsParameters, TopParameters};
 use crate::base::response::json_response;
+use crate::bindings::Class;
 use crate::bounds::DENIALS_TIMEOUT;
 use crate::context::api::{Api, ApiState};
-use crate::context::calls::DENIALS;
+use crate::context::calls::{ACTIVITY, DENIALS};
 
 /// `GET /admin/denials`: lists the denials of an identifier that the reachable nodes remember.
 pub(crate) async fn list(State(api): ApiState, query: DenialsParameters) -> HttpResult {
     let identifier = String::from(query.identifier);
-    let ask = async |id: u64| {
-        if id == api.cluster.id() {
-            return Ok(api.proposer.find_denials(&identifier));
-        }
-        let reply = timeout(DENIALS_TIMEOUT, api.cluster.call(id, DENIALS, &identifier)).await;
-        reply.ok().and_then(Result::ok).ok_or(id)
-    };
-    let mut found = Vec::new();
-    let mut unreachable_nodes = Vec::new();
-    for reply in join_all(api.cluster.members().into_iter().map(ask)).await {
-        match reply {
-            Ok(denials) => found.extend(denials),
-            Err(id) => unreachable_nodes.push(id),
-        }
-    }
+    let mut found = api.proposer.find_denials(&identifier);
+    let (replies, unreachable_nodes) =
+        ask_peers(&api, |id| api.cluster.call(id, DENIALS, &identifier)).await;
+    found.extend(replies.into_iter().flat_map(|(_, denials)| denials));
     let denials = merge(found).into_iter().filter_map(|one| to_api_denial(&api, one)).collect();
     Ok(json_response(&api::Denials { denials, unreachable_nodes }))
+}
+
+/// `GET /admin/limiters/top`: lists the limiters with the most denials on this node. The counts are approximate.
+pub(crate) async fn list_most_denied(State(api): ApiState, query: TopParameters) -> HttpResult {
+    let (namespace, limit) = resolve_ranking(&api, query)?;
+    let (since_time, top) = api.proposer.top_denied(namespace, limit);
+    let limiters = top.into_iter().filter_map(|one| to_api_limiter(&api, one)).collect();
+    Ok(json_response(&api::TopLimiters { node: Some(api.cluster.id()), since_time, limiters }))
+}
+
+/// `GET /admin/activity`: counts the checks of each reachable node, and lists the limiters with the most denials on
+/// all of them together.
+pub(crate) async fn show_activity(State(api): ApiState, query: TopParameters) -> HttpResult {
+    let (namespace, limit) = resolve_ranking(&api, query)?;
+    let upgrading = api.proposer.require_version(SINCE_0_5).await.is_err();
+    let (replies, missing_nodes) = match upgrading {
+        true => (Vec::new(), list_peers(&api)),
+        false => ask_peers(&api, |id| api.cluster.call(id, ACTIVITY, &namespace)).await,
+    };
+    let (since_time, own) = api.proposer.top_denied(namespace, TOP_LIMIT_MAX);
+    let mut nodes = Vec::new();
+    let mut limiters = Vec::new();
+    for (node, (counts, top)) in
+        replies.into_iter().chain([(api.cluster.id(), (CheckCounts::read(), own))])
+    {
+        let CheckCounts { start_ms, elapsed_ms, allowed, denied } = counts;
+        nodes.push(api::NodeChecks { node, start_time: start_ms, elapsed_ms, allowed, denied });
+        limiters.extend(top.into_iter().filter_map(|one| to_api_limiter(&api, one)));
+    }
+    nodes.sort_by_key(|one| one.node);
+    let limiters = api::TopLimiter::merge(limiters, limit);
+    Ok(json_response(&api::Activity { nodes, missing_nodes, upgrading, since_time, limiters }))
+}
+
+/// Returns the ids of the other members.
+fn list_peers(api: &Api) -> Vec<u64> {
+    api.cluster.members().into_iter().filter(|id| *id != api.cluster.id()).collect()
+}
+
+/// Calls all other members. Returns the replies with their senders' ids, and the ids of those that sent none in time.
+async fn ask_peers<R, F>(api: &Api, call: impl Fn(u64) -> F) -> (Vec<(u64, R)>, Vec<u64>)
+where
+    F: Future<Output = std::result::Result<R, CallError>>,
+{
+    let peers = list_peers(api);
+    let results = join_all(peers.iter().map(|id| timeout(DENIALS_TIMEOUT, call(*id)))).await;
+    let mut replies = Vec::new();
+    let mut unreachable = Vec::new();
+    for (id, reply) in peers.into_iter().zip(results) {
+        match reply {
+            Ok(Ok(reply)) => replies.push((id, reply)),
+            _ => unreachable.push(id),
+        }
+    }
+    (replies, unreachable)
+}
+
+/// Returns the namespace to which a ranking of limiters is restricted, and its maximum length.
+fn resolve_ranking(api: &Api, query: TopParameters) -> Result<(Option<NamespaceId>, usize)> {
+    let binding = query.binding.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
+    let namespace = binding.transpose()?.map(|binding| binding.namespace.id());
+    Ok((namespace, query.limit.map_or(TOP_LIMIT_DEFAULT, |limit| limit.get() as usize)))
+}
+
+/// Converts a ranked limiter to its API representation. Returns `None` if this node has no binding for it.
+fn to_api_limiter(api: &Api, ranked: LimiterDenials) -> Option<api::TopLimiter> {
+    let LimiterDenials { object, identifier, denied, denied_min, would_deny } = ranked;
+    let binding = api.bindings.iter().find(|binding| binding.namespace.id() == object.namespace)?;
+    Some(api::TopLimiter {
+        binding: binding.name.clone(),
+        name: object.name,
+        id: binding.namespace.format_id(object.id),
+        identifier,
+        denied,
+        denied_min,
+        would_deny,
+    })
 }
 
 /// Adds up the denials that have the same limiter and cause, and returns the newest first.

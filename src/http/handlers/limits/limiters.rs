@@ -1,21 +1,17 @@
-//! `/admin/limiters`: shows a limiter without a check, and lists the limiters with the most denials.
+//! `/admin/limiters`: shows a limiter without a check.
 
-use axum::extract::State;
-
-use tallykeep_api_types::{LimitCount, Limiter, TopLimiter, TopLimiters};
+use tallykeep_api_types::{LimitCount, Limiter};
 use tallykeep_machine::ObjectRef;
 use tallykeep_machine::limits::billing::Account;
 use tallykeep_machine::limits::limiter::{Counters, LimitCounter, Rule};
-use tallykeep_primitives::bounds::TOP_LIMIT_DEFAULT;
 use tallykeep_primitives::error::Error;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_query::objects::{LimiterStatus, status};
 
 use crate::base::error::HttpResult;
-use crate::base::parameters::{LimiterParameters, TopParameters};
+use crate::base::parameters::LimiterParameters;
 use crate::base::response::json_response;
-use crate::bindings::Class;
-use crate::context::api::{ApiState, ClientApi};
+use crate::context::api::ClientApi;
 use crate::routing::target::Target;
 
 /// `GET /admin/limiters/{binding}/…`: shows a limiter without counting a request.
@@ -71,31 +67,6 @@ pub(crate) async fn show(api: ClientApi, target: Target, query: LimiterParameter
         limits,
         now: now_ms,
     }))
-}
-
-/// `GET /admin/limiters/top`: lists the limiters with the most denials on this node. The counts are approximate.
-pub(crate) async fn list_most_denied(State(api): ApiState, query: TopParameters) -> HttpResult {
-    let binding = query.binding.map(|name| api.bindings.resolve(Class::RateLimiter, Some(&name)));
-    let binding = binding.transpose()?;
-    let most = query.limit.map_or(TOP_LIMIT_DEFAULT, |limit| limit.get() as usize);
-    let (since_ms, top) =
-        api.proposer.top_denied(binding.map(|binding| binding.namespace.id()), most);
-    let views = top.iter().filter_map(|one| {
-        let mut bindings = api.bindings.iter();
-        let binding = bindings.find(|binding| binding.namespace.id() == one.object.namespace)?;
-        Some(TopLimiter {
-            binding: binding.name.clone(),
-            name: one.object.name.clone(),
-            id: binding.namespace.format_id(one.object.id),
-            identifier: one.identifier.clone(),
-            denied: one.denied,
-            denied_min: one.denied_min,
-            would_deny: one.would_deny,
-        })
-    });
-    let limiters = views.collect();
-    let node = Some(api.cluster.id());
-    Ok(json_response(&TopLimiters { node, since_time: since_ms, limiters }))
 }
 
 /// Returns the count of each limit of `rule`, followed by the active counts of other limits.
