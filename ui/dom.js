@@ -110,11 +110,14 @@ export function showDialog(title, attributes, ...content) {
 export function searchForm(view, verb, fields, more) {
   const onsubmit = (event) => {
     event.preventDefault();
-    navigate(link([view], Object.fromEntries(new FormData(event.target))));
+    navigate(link([view], readForm(event.target)));
   };
   const submit = h("button", { type: "submit", class: "main" }, verb);
   return h("form", { class: "toolbar", role: "search", "aria-label": "Filters", onsubmit }, ...fields, submit, more);
 }
+
+/** Returns the values that a form shows, by name. Omits empty and disabled controls. */
+export const readForm = (form) => Object.fromEntries([...new FormData(form)].filter(([, value]) => value));
 
 /** Renders a form control with its label. */
 export function field(label, control) {

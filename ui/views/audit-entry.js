@@ -7,7 +7,7 @@ import { problemBox } from "../problem.js";
 import { verifyEntry } from "../proof.js";
 import { link } from "../router.js";
 import { listValues } from "./audit-fields.js";
-import { FIELDS, logPath, parseList, timeLink, toggleColumnLink, valueLink } from "./audit-filter.js";
+import { FIELDS, columnLink, logPath, parseList, timeLink, valueLink } from "./audit-filter.js";
 
 const STANDARD_FIELDS = ["id", "timestamp", "details", ...FIELDS.map(([name]) => name)];
 
@@ -22,10 +22,9 @@ const TEXT_PART = /.{1,2000}(?:\n|$)|.{1,2000}/gsu;
 /** An entry's link also lists the entries that are this close to it. */
 const CONTEXT_MS = 60_000;
 
-/** Shows an entry in a dialog, until `signal` is aborted. `query` contains the URL parameters of the audit view. */
-export function showEntry(entry, query, signal) {
+/** Shows an entry of `log` in a dialog, until `signal` is aborted. `query` contains the values of the search form. */
+export function showEntry(entry, log, query, signal) {
   const { id, timestamp } = entry;
-  const log = query.binding;
   const more = Object.fromEntries(Object.entries(entry).filter(([name]) => !STANDARD_FIELDS.includes(name)));
   const status = h("span", { role: "status", class: "muted" });
   const href = timeLink(
@@ -111,11 +110,8 @@ function valueList(values, query, onclick) {
     if (!one.isFilterable) return [safeText(one.path), safeText(one.text, 512)];
     const label = escapeText(one.path.slice(0, 200));
     const filter = anchor(valueLink(query, one), "filter", label);
-    const column = anchor(
-      toggleColumnLink(query, one.path),
-      columns.includes(one.path) ? "remove column" : "add column",
-      label,
-    );
+    const isShown = columns.includes(one.path);
+    const column = anchor(columnLink(query, one.path, !isShown), isShown ? "remove column" : "add column", label);
     return [safeText(one.path), h("span", {}, safeText(one.text, 512), h("span", { class: "links" }, filter, column))];
   });
   const omitted = values.length - rows.length;

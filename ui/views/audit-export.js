@@ -1,7 +1,7 @@
 /** Exports the matching audit entries to a file. */
 
 import { request, toError } from "../api.js";
-import { button, download, fill, h, showDialog } from "../dom.js";
+import { button, download, fill, h, readForm, showDialog } from "../dom.js";
 import { formatBytes } from "../format.js";
 import { describeGap } from "../list.js";
 import { problemBox } from "../problem.js";
@@ -42,12 +42,13 @@ async function readBody(response, onProgress) {
 }
 
 /**
- * Creates a button that saves the entries matching `query()` as CSV, and reports in the element `status`. It uses
- * `fetch`, because a link cannot send the token, and would keep the beginning of a failed export.
+ * Creates a button that saves entries as CSV, and reports in the element `status`. `toQuery` converts the values that
+ * `form` shows at the click to the filters of `/query`. The button uses `fetch`, because a link cannot send the token,
+ * and would keep the beginning of a failed export.
  */
-export function exportButton(label, log, query, status) {
+export function exportButton(label, form, toQuery, status) {
   let running;
-  const element = button(label, () => (running ? running.abort() : save()));
+  const element = button(label, () => (running ? running.abort() : form.reportValidity() && save()));
 
   async function save() {
     running = new AbortController();
@@ -55,7 +56,10 @@ export function exportButton(label, log, query, status) {
     fill(element, "Cancel the export");
     fill(status, "Exporting…");
     try {
-      const path = await logPath(log, "export", { ...toParameters(query()), format: "csv" });
+      const values = readForm(form);
+      // Without a byte order mark, Excel misreads all characters outside ASCII.
+      const parameters = { ...toParameters(toQuery(values)), format: "csv", csvBom: true };
+      const path = await logPath(values.binding, "export", parameters);
       const response = await request(path, { signal, timeoutMs: 0 });
       const blob = await readBody(response, (length) => fill(status, `${formatBytes(length)} so far…`));
       const gap = describeGap(readGap(response));

@@ -1,7 +1,8 @@
-/** The filter for audit entries: its form, and the conversion of its URL parameters to a query. */
+/** The filter for audit entries: its form, and the conversion of its values to a query. */
 
 import { access, encodePath, listBindings, withQuery } from "../api.js";
 import { button, field, h, searchForm, select, textInput } from "../dom.js";
+import { formatDuration } from "../format.js";
 import { bindingSelect } from "../list.js";
 import { link } from "../router.js";
 
@@ -10,6 +11,8 @@ export const USAGE_LOG = "tallykeep.usage";
 const LOGS = Object.entries({ "": "Default audit log", [ADMIN_LOG]: "Admin audit log", [USAGE_LOG]: "Usage log" });
 const ORDERS = Object.entries({ "": "Newest first", asc: "Oldest first" });
 const CASES = Object.entries({ "": "Match case", ignore: "Ignore case" });
+/** A date, optionally with a time. The groups are the date, the time and the time zone. */
+const DATE_TIME = /^(\d{4}-\d\d-\d\d)(?:[T ]([\d:.]+)(Z|[+-][\d:]+)?)?$/;
 const RANGE_DEFAULT_MS = 86_400_000;
 const RANGES = [
   ["900000", "Last 15 minutes"],
@@ -121,17 +124,26 @@ export function valueLink(query, { path, text }) {
   return link(["audit"], { ...query, details });
 }
 
-/** Returns a link to the view `query`, with a column for `path` added or, if it has one, removed. */
-export function toggleColumnLink(query, path) {
+/** Returns a link to the view `query`, with or without a column for `path`. */
+export function columnLink(query, path, isShown) {
   const paths = new Set(parseList(query.columns));
-  if (!paths.delete(path)) paths.add(path);
+  if (isShown) paths.add(path);
+  else paths.delete(path);
   return link(["audit"], { ...query, columns: [...paths].map(quote).join(", ") });
 }
 
-/** Parses a date or a time as UTC, like the times in the list. A link then selects the same entries for every user. */
-const parseUtc = (text) => Date.parse(/T[\d:.]+$/.test(text) ? `${text}Z` : text);
+/**
+ * Parses a date or a time as UTC, like the times in the list. A link then selects the same entries for every user.
+ * Returns NaN for any other text.
+ */
+function parseUtc(text) {
+  const [, date, time = "00:00", zone = "Z"] = DATE_TIME.exec(text.trim()) ?? [];
+  // `Date.parse` would accept February 30.
+  const isDate = new Date(date).toJSON()?.startsWith(date);
+  return isDate ? Date.parse(`${date}T${time}${zone}`) : Number.NaN;
+}
 
-/** Converts the page's URL parameters to the filters of `/query`. */
+/** Converts the form's values to the filters of `/query`. */
 export function toFilter({ range = RANGE_DEFAULT_MS, from, to, text, case: textCase, details, ...lists }) {
   const filter = { contains: text, details: details && parseDetails(details) };
   if (text && textCase === "ignore") filter.ignoreCase = true;
@@ -147,7 +159,7 @@ export function toFilter({ range = RANGE_DEFAULT_MS, from, to, text, case: textC
   if (Number(range) > 0) filter.startTime = Date.now() - Number(range);
   if (from) filter.startTime = parseUtc(from);
   // The range includes the whole last second, or the whole last day if only a date is given.
-  if (to) filter.endTime = parseUtc(to) + (to.includes("T") ? 999 : 86_399_999);
+  if (to) filter.endTime = parseUtc(to) + (to.includes(":") ? 999 : 86_399_999);
   return filter;
 }
 
@@ -178,11 +190,24 @@ function foldFilters(fields) {
   return [toggle, h("div", { class: "rare" }, fields, note)];
 }
 
+/** Renders an input for a date with an optional time. The browser's own input would insist on the time. */
+function utcInput(name, value) {
+  const input = textInput(name, value, { placeholder: "YYYY-MM-DD [hh:mm]", oninput: validate });
+  function validate() {
+    const isValid = input.value === "" || !Number.isNaN(parseUtc(input.value));
+    input.setCustomValidity(isValid ? "" : "Enter a date such as 2026-01-15, or a time such as 2026-01-15 09:30.");
+  }
+  validate();
+  return input;
+}
+
+/** Renders the form for the URL parameters `query`. */
 export function filterForm(query, signal) {
-  const [from, to] = ["from", "to"].map((name) =>
-    h("input", { name, type: "datetime-local", step: 1, value: query[name] }),
-  );
-  const range = select({ name: "range", onchange: chooseRange }, RANGES, query.range ?? "");
+  const [from, to] = ["from", "to"].map((name) => utcInput(name, query[name]));
+  const chosen = query.from || query.to ? "custom" : (query.range ?? "");
+  const isOther = Number(chosen) > 0 && !RANGES.some(([value]) => value === chosen);
+  const ranges = isOther ? [...RANGES, [chosen, `Last ${formatDuration(Number(chosen))}`]] : RANGES;
+  const range = select({ name: "range", oninput: chooseRange }, ranges, chosen);
   function chooseRange() {
     from.disabled = to.disabled = range.value !== "custom";
   }
@@ -194,7 +219,8 @@ export function filterForm(query, signal) {
     // An input named `contains` would hide that method of its form.
     textField(["text", "Contains text"]),
     field("Time", range),
-    h("div", { class: "period" }, field("From (UTC)", from), field("To (UTC)", to)),
+    field("From (UTC)", from),
+    field("To (UTC)", to),
   ];
   const rare = [
     field("Log", logSelect(query.binding, signal)),

@@ -1,11 +1,12 @@
 /** The audit log view: searching, following, inspecting and exporting entries. */
 
 import { access, getExactJson, nextPage, readPages } from "../api.js";
-import { actions, announce, banner, button, fill, h } from "../dom.js";
+import { actions, announce, banner, button, fill, h, readForm } from "../dom.js";
 import { exportButton } from "./audit-export.js";
 import { createPreview, findValues } from "./audit-fields.js";
 import {
   FIELDS,
+  columnLink,
   fieldLink,
   filterForm,
   logPath,
@@ -14,7 +15,6 @@ import {
   suggestField,
   timeLink,
   toFilter,
-  toggleColumnLink,
   valueLink,
 } from "./audit-filter.js";
 import { showHistogram } from "./audit-histogram.js";
@@ -23,7 +23,7 @@ import { escapeText, exactTimeTag, formatCount, safeText } from "../format.js";
 import { describeGap, gapNotice } from "../list.js";
 import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
-import { navigate } from "../router.js";
+import { link, navigate } from "../router.js";
 import { Table } from "../table.js";
 
 const PAGE_ENTRIES = 50;
@@ -53,13 +53,16 @@ function filterAnchor(href, text, lengthMax = CELL_CHARACTERS) {
   return h("a", { href, tabindex: "-1", title: "Filter by this value" }, safeText(shown || '""', Infinity));
 }
 
-/** Returns the table's columns. `preview(entry)` returns the values for the last one. */
-function listColumns(query, preview) {
+/**
+ * Returns the table's columns for `paths`. Their links refine the filters that `shown()` returns. `preview(entry)`
+ * returns the values for the last column.
+ */
+function listColumns(paths, shown, preview) {
   const time = ({ timestamp }) => h("button", { type: "button", class: "link" }, exactTimeTag(timestamp));
   const fieldAnchor = (name, text) =>
-    typeof text === "string" ? filterAnchor(fieldLink(query, name, text), text) : safeText(text);
-  const valueAnchor = (one, lengthMax) => filterAnchor(one.isFilterable && valueLink(query, one), one.text, lengthMax);
-  const paths = parseList(query.columns);
+    typeof text === "string" ? filterAnchor(fieldLink(shown(), name, text), text) : safeText(text);
+  const valueAnchor = (one, lengthMax) =>
+    filterAnchor(one.isFilterable && valueLink(shown(), one), one.text, lengthMax);
   // These two have filters of their own, so they are not paths.
   const optional = FIELDS.filter(([name]) => ["tenant", "writtenBy"].includes(name) && paths.includes(name));
   const standard = [...LISTED_FIELDS, ...optional].map(([name, title]) => ({
@@ -73,7 +76,12 @@ function listColumns(query, preview) {
       title: escapeText(path),
       control: h(
         "a",
-        { href: toggleColumnLink(query, path), "aria-label": `Remove the column ${escapeText(path)}` },
+        {
+          href: columnLink(shown(), path, false),
+          "aria-label": `Remove the column ${escapeText(path)}`,
+          // Unlike the cells, the heading is not redrawn when the form changes.
+          onclick: ({ target }) => target.setAttribute("href", columnLink(shown(), path, false)),
+        },
         "×",
       ),
       cell(entry) {
@@ -106,7 +114,13 @@ function listColumns(query, preview) {
 }
 
 export function mount(container, route, viewSignal) {
-  const { entry: linkedId, at: linkedTime, ...query } = restrictQuery(route.query);
+  const { entry: linkedId, at: linkedTime, follow: shouldFollow } = route.query;
+  const form = filterForm(restrictQuery(route.query), viewSignal);
+  /** The filters of the listed entries. They are read from the form, so that no filter can apply unseen. */
+  const query = readForm(form);
+  /** The filters that the form shows now. All links and buttons act on these, whether or not they were submitted. */
+  let shown = query;
+  const isEdited = () => link([], shown) !== link([], query);
   const { binding: log, order } = query;
   let entries = [];
   let cursor;
@@ -114,6 +128,8 @@ export function mount(container, route, viewSignal) {
   let hasGap = false;
   /** Whether the search reaches into a period whose entries have left the cluster. */
   let isIncomplete = false;
+  /** Whether the list shows the result of a search, rather than its progress or its error. */
+  let isLoaded = false;
   let activeQuery;
   let following;
   // Only one search runs at a time: a response that arrives after the next search has started is dropped.
@@ -121,21 +137,26 @@ export function mount(container, route, viewSignal) {
   viewSignal.addEventListener("abort", () => search.abort());
 
   let preview;
-  const columns = listColumns(query, (entry) => preview(entry));
+  const columns = listColumns(
+    parseList(query.columns),
+    () => shown,
+    (entry) => preview(entry),
+  );
   const table = new Table({ caption: "Entries", key: toKey, kind: "entries", columns });
   table.element.addEventListener("click", (event) => {
     const entry = entries[event.target.closest("tbody tr")?.sectionRowIndex];
     // Selecting text is not a click.
-    if (entry && !event.target.closest("a") && !String(getSelection())) showEntry(entry, query, viewSignal);
+    if (entry && !event.target.closest("a") && !String(getSelection())) showEntry(entry, log, shown, viewSignal);
   });
 
   const outcome = h("div", { class: "status", role: "status" });
   const followError = h("div", { class: "status" });
-  const liveExport = exportButton("Export CSV", log, () => ({ ...toFilter(query), order }), outcome);
-  const archiveQuery = () => ({ startTime: 0, endTime: Date.now(), ...toFilter(query), archive: true });
+  const liveQuery = (values) => ({ ...toFilter(values), order: values.order });
+  const liveExport = exportButton("Export CSV", form, liveQuery, outcome);
+  const archiveQuery = (values) => ({ startTime: 0, endTime: Date.now(), ...toFilter(values), archive: true });
   const archiveOffer = access.tenant
     ? "Ask your provider for an export."
-    : exportButton("Export with the archive", log, archiveQuery, outcome);
+    : exportButton("Export with the archive", form, archiveQuery, outcome);
   const notice = h("div", { class: "notice", role: "status" });
   const follow = button("Follow", () => (following ? stopFollowing() : startFollowing()));
   follow.setAttribute("aria-pressed", "false");
@@ -143,16 +164,20 @@ export function mount(container, route, viewSignal) {
   const status = h("p", { class: "muted", role: "status" });
   const results = h("div", { class: "scrolling" });
   const more = button("Load more", () => load(true));
-  const form = filterForm(query, viewSignal);
   const histogram = h("div", {});
   const toolbar = h("div", { class: "toolbar tools" }, follow, liveExport, status);
   fill(container, form, toolbar, notice, outcome, followError, histogram, results, actions(more));
   more.hidden = true;
+  form.addEventListener("input", () => {
+    shown = readForm(form);
+    follow.disabled = !following && shown.order === "asc";
+    if (isLoaded) render();
+  });
 
   const fetchPage = async (body, signal) => getExactJson(await logPath(log, "query"), { method: "POST", body, signal });
 
   function drawHistogram() {
-    const selectTime = (startTime, endTime) => navigate(timeLink(query, startTime, endTime));
+    const selectTime = (startTime, endTime) => navigate(timeLink(shown, startTime, endTime));
     showHistogram(histogram, log, activeQuery, selectTime, search.signal);
   }
 
@@ -162,7 +187,7 @@ export function mount(container, route, viewSignal) {
       const read = (cursor) => fetchPage({ ...filter, cursor }, viewSignal);
       const found = await readPages("entries", undefined, read, Infinity);
       const entry = found.entries.find(({ id }) => id === linkedId);
-      if (entry) showEntry(entry, query, viewSignal);
+      if (entry) showEntry(entry, log, shown, viewSignal);
       else fill(outcome, banner("warn", "The linked entry was not found."));
     } catch (error) {
       if (!viewSignal.aborted) fill(outcome, problemBox(error));
@@ -176,6 +201,7 @@ export function mount(container, route, viewSignal) {
       activeQuery = toFilter(query);
       entries = [];
       hasGap = false;
+      isLoaded = false;
       more.hidden = true;
       fill(results, loadingBox());
       drawHistogram();
@@ -188,6 +214,7 @@ export function mount(container, route, viewSignal) {
       );
       entries = isMore ? [...entries, ...found.entries] : found.entries;
       cursor = found.cursor;
+      isLoaded = true;
       isIncomplete = describeGap(found) !== "";
       notice.replaceChildren(gapNotice(found, archiveOffer) || "");
       render();
@@ -200,9 +227,11 @@ export function mount(container, route, viewSignal) {
   }
 
   function render() {
-    more.hidden = !cursor || entries.length === 0 || following !== undefined;
+    more.hidden = !cursor || entries.length === 0 || following !== undefined || isEdited();
+    const noun = entries.length === 1 ? "entry" : "entries";
+    const summary = entries.length > 0 ? `Showing ${entries.length} ${noun}` : "";
+    fill(status, isEdited() ? "Press Search to apply the changed filters to the list." : summary);
     if (entries.length === 0) {
-      fill(status, "");
       const none = isIncomplete
         ? `None of the entries that are still in the cluster match. ${suggestField(query) ?? ""}`
         : `No matching entries. ${suggestField(query) ?? "Try a longer time range or fewer filters."}`;
@@ -212,11 +241,10 @@ export function mount(container, route, viewSignal) {
     preview = createPreview(entries);
     table.update(entries);
     fill(results, table.element);
-    const noun = entries.length === 1 ? "entry" : "entries";
-    fill(status, `Showing ${entries.length} ${noun}`);
   }
 
   function startFollowing() {
+    if (isEdited()) return form.reportValidity() && navigate(link(["audit"], { ...shown, follow: "true" }));
     follow.setAttribute("aria-pressed", "true");
     fill(follow, "Following");
     // The histogram would become stale, and recounting for each new entry is too expensive.
@@ -256,6 +284,9 @@ export function mount(container, route, viewSignal) {
     drawHistogram();
   }
 
-  load();
+  // A link can contain a date that the form would not have submitted.
+  if (form.elements.from.checkValidity() && form.elements.to.checkValidity()) load();
+  else fill(results, emptyBox("From or To is not a valid date."));
+  if (shouldFollow && !follow.disabled) startFollowing();
   if (linkedId) showLinkedEntry();
 }

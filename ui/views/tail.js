@@ -1,7 +1,7 @@
 /** The live view of the requests that this node serves. */
 
 import { request, withQuery } from "../api.js";
-import { announce, banner, button, field, fill, h, searchForm, select, textInput } from "../dom.js";
+import { announce, banner, button, field, fill, h, readForm, searchForm, select, textInput } from "../dom.js";
 import { readEvents } from "../events.js";
 import { NONE, utcTime, formatCount, safeText, timeOfDayMs, formatLatency } from "../format.js";
 import { emptyBox, problemBox } from "../problem.js";
@@ -20,7 +20,13 @@ const DRAW_MS = 200;
 const RETRY_MS = 1_000;
 
 export function mount(container, { query }, viewSignal) {
-  const { binding, name, status, wouldDeny } = query;
+  const form = searchForm("tail", "Filter", [
+    field("Binding", bindingSelect(undefined, SCOPES, query.binding, viewSignal)),
+    field("Object name", textInput("name", query.name, { placeholder: "login:*", maxlength: 1024 })),
+    field("Status", textInput("status", query.status, { placeholder: "429, 5xx" })),
+    field("Outcome", select({ name: "wouldDeny" }, OUTCOMES, query.wouldDeny)),
+  ]);
+  const { binding, name, status, wouldDeny } = readForm(form);
   const scope = binding === EVERYTHING ? undefined : binding;
   const filter = { binding: scope, name, status: status?.replace(/\s/g, ""), wouldDeny };
   /** The received requests, newest last. There can be more than are shown. */
@@ -49,19 +55,13 @@ export function mount(container, { query }, viewSignal) {
       { title: "Identifier", cell: (row) => (row.identifier ? customerLink(row) : NONE) },
     ],
   });
-  const form = searchForm("tail", "Filter", [
-    field("Binding", bindingSelect(undefined, SCOPES, binding, viewSignal)),
-    field("Object name", textInput("name", name, { placeholder: "login:*", maxlength: 1024 })),
-    field("Status", textInput("status", status, { placeholder: "429, 5xx" })),
-    field("Outcome", select({ name: "wouldDeny" }, OUTCOMES, wouldDeny)),
-  ]);
   const pause = button("Pause", () => setPaused(pausedAt === undefined));
   pause.setAttribute("aria-pressed", "false");
   const clear = button("Clear", clearRows);
   const statusLine = h("p", { class: "muted" });
   const note = h("div", {});
   const results = h("div", {});
-  fill(container, form, h("div", { class: "toolbar" }, pause, clear, statusLine), note, results, scopeNote(viewSignal));
+  fill(container, form, h("div", { class: "toolbar" }, pause, clear, statusLine), scopeNote(viewSignal), note, results);
 
   async function follow() {
     following.abort();

@@ -299,9 +299,59 @@ test("the downloaded CSV equals the node's export for the current search", async
   ]);
   assert.match(download.suggestedFilename(), /^audit-.*\.csv$/);
   const saved = await readFile(await download.path(), "utf8");
-  assert.equal(saved, await (await fetch(`${endpoint}/export?format=csv&type=payment`)).text());
+  assert.equal(saved, `\ufeff${await (await fetch(`${endpoint}/export?format=csv&type=payment`)).text()}`);
   assert.equal(saved.trim().split("\n").length, 5);
   await page.getByText(/^Exported /).waitFor();
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+test("exports, links and buttons use the filters in the form, even before a search", async () => {
+  const entries = ["acme", "globex"].map((tenant) => ({ type: "unsent", action: "saved", tenant, details: {} }));
+  await send(endpoint, "/log/batch", { entries });
+  const page = await openPage(browser, endpoint);
+  async function typeTenant() {
+    await page.goto(`${endpoint}/ui#/audit?type=unsent&columns=note`);
+    await waitForRows(page, 2);
+    const tenant = page.getByLabel("Tenant", { exact: true });
+    if (!(await tenant.isVisible())) await page.getByRole("button", { name: "More filters" }).click();
+    await tenant.fill("acme");
+  }
+  await typeTenant();
+  const [download] = await Promise.all([page.waitForEvent("download"), page.getByText("Export CSV").click()]);
+  assert.deepEqual((await readFile(await download.path(), "utf8")).match(/acme|globex/g), ["acme"]);
+  await page.getByText("Press Search to apply the changed filters to the list.").waitFor();
+  for (const control of [
+    page.getByRole("link", { name: "saved" }).first(),
+    page.getByRole("link", { name: "Remove the column note" }),
+    page.getByRole("button", { name: "Follow" }),
+  ]) {
+    await typeTenant();
+    await control.click();
+    await waitForRows(page, 1);
+    assert.match(page.url(), /tenant=acme/);
+  }
+  await page.getByRole("button", { name: "Following" }).waitFor();
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+test("From and To stand beside Time, take a date with or without a time, and reject an impossible date", async () => {
+  const { id } = (await send(endpoint, "/log", { type: "dated", action: "saved", details: {} })).body;
+  const page = await openPage(browser, endpoint, "#/audit?type=dated&to=2020-01-01");
+  const [from, to] = ["From (UTC)", "To (UTC)"].map((label) => page.getByLabel(label));
+  await page.getByText("No matching entries.").waitFor();
+  const [timeBox, fromBox] = [
+    await page.getByRole("combobox", { name: "Time" }).boundingBox(),
+    await from.boundingBox(),
+  ];
+  assert.deepEqual([await to.inputValue(), fromBox.y], ["2020-01-01", timeBox.y]);
+  await from.fill("2020-02-30");
+  assert.equal(await from.evaluate((input) => input.validity.valid), false);
+  await from.fill(`${dayOf(id)} 00:00`);
+  await to.fill(dayOf(id));
+  await to.press("Enter");
+  await waitForRows(page, 1);
   assert.deepEqual(page.violations, []);
   await page.context().close();
 });

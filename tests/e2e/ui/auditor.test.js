@@ -227,6 +227,13 @@ test("the notice exports the archive with the view's filters, and a failed expor
   const whole = await save(page, "Export with the archive");
   assert.deepEqual([listIds(whole), whole.name.includes("incomplete")], [AGES_DAYS.map((age) => `ann-${age}`), false]);
 
+  await page.getByLabel("Except user").fill("ann");
+  const edited = await save(page, "Export with the archive");
+  assert.deepEqual(
+    listIds(edited),
+    AGES_DAYS.map((age) => `robot-${age}`),
+  );
+
   page.on("download", () => page.violations.push("a failed export saved a file"));
   const files = await readdir(archive, { recursive: true });
   // The node finds a corrupt file only after the response has begun.
