@@ -1,6 +1,6 @@
-/** Records this node's `/metrics` since the page was opened. */
+/** Records this node's `/metrics` and the cluster's `/admin/activity` since the page was opened. */
 
-import { getText } from "./api.js";
+import { getJson, getText } from "./api.js";
 import { Snapshot } from "./metrics.js";
 import { poll } from "./poll.js";
 
@@ -13,58 +13,84 @@ const POINTS_MAX = 450;
 /** Requests from operators, probes and this page have no binding. */
 const isFromClient = ({ binding }) => binding !== "";
 
-/** The recording: the `points` for charts, the `latest` snapshot, and the `error` of the last poll. */
-export const recorded = { points: [], latest: undefined, error: undefined };
+/** Creates a recording: the `points` for charts, the `latest` and `recent` snapshots, and the last poll's `error`. */
+const createRecording = () => ({ points: [], latest: undefined, recent: [], error: undefined });
 
-let window_ = [];
+/** The recording of this node's metrics. */
+export const recorded = createRecording();
+/** The recording of the whole cluster's checks. */
+export const activity = createRecording();
 
-/** Calls `listener` after each poll until `signal` is aborted, and immediately if a poll has finished. */
+/** Calls `listener` immediately, and after each poll until `signal` is aborted. */
 export function listen(listener, signal) {
   document.addEventListener("recorded", listener, { signal });
-  if (recorded.latest || recorded.error) listener();
+  listener();
 }
 
 /** Records until `signal` is aborted. */
 export function start(signal) {
+  const readMetrics = async () => new Snapshot(await getText("metrics", { signal }), Date.now());
+  const readActivity = async () => ({ ...(await getJson("admin/activity?limit=10", { signal })), atMs: Date.now() });
+  keepRecording(recorded, readMetrics, computeRequestPoint, signal);
+  keepRecording(activity, readActivity, computeCheckPoint, signal);
+}
+
+function keepRecording(recording, read, computePoint, signal) {
   const update = async () => {
     try {
-      record(new Snapshot(await getText("metrics", { signal }), Date.now()));
-      recorded.error = undefined;
+      record(recording, await read(), computePoint);
+      recording.error = undefined;
     } catch (error) {
       if (signal.aborted) return;
-      recorded.error = error;
+      recording.error = error;
     }
     document.dispatchEvent(new Event("recorded"));
   };
-  recorded.error = undefined;
+  recording.error = undefined;
   poll(INTERVAL_MS, update, signal);
 }
 
-function record(snapshot) {
-  const last = window_.at(-1);
+function record(recording, snapshot, computePoint) {
+  const { points, recent, latest } = recording;
   // After a pause, such as while the tab was hidden, leave a gap in the line.
-  if (last && snapshot.atMs - last.atMs > 3 * WINDOW_MS) {
-    window_ = [];
-    recorded.points.push({ atMs: last.atMs + INTERVAL_MS });
+  if (latest && snapshot.atMs - latest.atMs > 3 * WINDOW_MS) {
+    recent.length = 0;
+    points.push({ atMs: latest.atMs + INTERVAL_MS });
   }
-  while (window_.length > 1 && snapshot.atMs - window_[1].atMs >= WINDOW_MS) window_.shift();
-  recorded.latest = snapshot;
-  if (window_.length > 0) recorded.points.push(computePoint(window_[0], snapshot));
-  window_.push(snapshot);
-  if (recorded.points.length > POINTS_MAX) recorded.points.shift();
+  while (recent.length > 1 && snapshot.atMs - recent[1].atMs >= WINDOW_MS) recent.shift();
+  recording.latest = snapshot;
+  if (recent.length > 0) points.push(computePoint(recent, snapshot));
+  recent.push(snapshot);
+  if (points.length > POINTS_MAX) points.shift();
 }
 
-/** Computes the request rates by outcome, and the latency quantiles in seconds, between two snapshots. */
-function computePoint(before, now) {
+/** Computes the rates of requests and errors, and the latency quantiles in seconds, since the oldest snapshot. */
+function computeRequestPoint([before], now) {
   const statusRate = (is) =>
     now.rate(before, "tallykeep_http_requests_total", (labels) => isFromClient(labels) && is(labels.status));
   const quantile = (q) => now.quantile(before, "tallykeep_http_request_seconds", q, isFromClient);
   return {
     atMs: now.atMs,
     requests: statusRate(() => true),
-    denied: statusRate((status) => status === "429"),
     errors: statusRate((status) => status >= "400" && status !== "429"),
     p50: quantile(0.5),
     p99: quantile(0.99),
   };
+}
+
+/**
+ * Adds up the nodes' rates of allowed and denied checks. A node is compared only with its own earlier counts, because
+ * the cluster's total jumps whenever a node restarts, disappears or returns.
+ */
+function computeCheckPoint(recent, now) {
+  const earlier = recent.flatMap(({ nodes }) => nodes);
+  const point = { atMs: now.atMs, allowed: 0, denied: 0 };
+  for (const counts of now.nodes) {
+    const before = earlier.find(({ node, startTime }) => node === counts.node && startTime === counts.startTime);
+    // Without earlier counts, the node's rate is not known until the next poll.
+    if (!before) return { atMs: now.atMs };
+    const seconds = (counts.elapsedMs - before.elapsedMs) / 1000;
+    for (const name of ["allowed", "denied"]) point[name] += (counts[name] - before[name]) / seconds;
+  }
+  return point;
 }

@@ -66,27 +66,38 @@ function* listChanges({ report: before, error: earlierError }, { report: now, er
 const mapReachability = ({ nodes }) => new Map(nodes.map(({ id, role }) => [id, role !== "unreachable"]));
 const isStandby = ({ nodes }, id) => nodes.some((node) => node.id === id && node.standby);
 
-/** Renders this node's health findings, critical ones first, and updates them until `signal` is aborted. */
-export function healthFindings(signal) {
+/**
+ * Renders this node's health findings, critical ones first, and updates them until `signal` is aborted. `hasProblem()`
+ * tells whether the view shows a problem of its own, which a verdict above it must not deny.
+ */
+export function healthFindings(signal, hasProblem = () => false) {
   const element = h("div", { class: "list" });
-  listen(() => patch(element, watched.report && renderFindings(watched)), signal);
+  const update = () => patch(element, watched.report && renderFindings(watched, hasProblem()));
+  listen(update, signal);
+  document.addEventListener("recorded", update, { signal });
   return element;
 }
 
-function renderFindings({ report, error, atMs }) {
+function renderFindings({ report, error, atMs }, hasProblem) {
   if (error) return banner("warn", "Out of date.", `This view was last updated at ${timeOfDay(atMs)}.`);
-  const isHealthy = report.findings.every(({ severity }) => severity === "warning");
-  const each = report.findings.map(({ severity, node, message, advice }) => {
+  if (report.findings.length === 0 && !hasProblem) {
+    return banner("ok", `Node ${report.id} reports no problems.`, 'To ask every node, run "tallykeep status".');
+  }
+  return report.findings.map(({ severity, node, message, advice }) => {
     const text = `${toSentence(message)} ${toSentence(advice)}`;
     return banner(severity === "warning" ? "warn" : "bad", node === null ? "Cluster:" : `Node ${node}:`, text);
   });
-  return [isHealthy && banner("ok", "Healthy.", `Node ${report.id} reports no problems.`), ...each];
 }
 
-/** Renders a note that a view covers only this node. */
+/** Renders a note that the requests below it are only this node's. */
 export function scopeNote(signal) {
   const element = h("p", { class: "note" });
-  listen(() => patch(element, "This view covers only the node that serves the page.", otherPageLinks()), signal);
+  listen(() => {
+    if (!watched.report) return;
+    const { id, leader } = watched.report;
+    const hint = leader !== null && leader !== id && ` Clients prefer the leader, which is node ${leader}.`;
+    patch(element, `Only the requests to node ${id} are shown here.`, hint, otherPageLinks());
+  }, signal);
   return element;
 }
 

@@ -26,7 +26,9 @@ export function mount(container, _route, signal) {
       { title: "Size", kind: "number", cell: (row) => formatBytes(row.bytes) },
     ],
   });
-  fill(container, healthFindings(signal), status, bindings);
+  // A standby that is not ready causes no finding, but its card says so.
+  const hasProblem = () => watched.report.nodes.some((node) => !node.ready);
+  fill(container, healthFindings(signal, hasProblem), status, bindings);
 
   listen(() => {
     const { report, error, changes } = watched;

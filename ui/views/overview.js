@@ -1,23 +1,70 @@
-/** The overview: this node's health findings and traffic, and the customers that it denies most often. */
+/** The overview: the health findings, the cluster's checks and most denied customers, and this node's requests. */
 
-import { getJson } from "../api.js";
 import { Chart } from "../chart.js";
-import { fill, h, patch, tile } from "../dom.js";
+import { banner, fill, h, patch, section, tile } from "../dom.js";
 import { formatCount, formatDuration, formatLatency, formatRate, safeText } from "../format.js";
-import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
-import { listen, recorded } from "../recorder.js";
+import { activity, listen, recorded } from "../recorder.js";
 import { staticTable } from "../table.js";
 import { healthFindings, scopeNote } from "../watch.js";
 import { customerLink } from "./customer.js";
 
-const INTERVAL_MS = 2_000;
+/** Returns the newest point of a recording, or an empty one if the last poll has failed. */
+const currentPoint = ({ points, error }) => (!error && points.at(-1)) || {};
 
 export function mount(container, _route, signal) {
+  const hasProblem = () =>
+    activity.error || activity.latest?.missingNodes.length > 0 || recorded.error || currentPoint(recorded).errors > 0;
+  fill(container, healthFindings(signal, hasProblem), clusterSection(signal), nodeSection(signal));
+}
+
+function clusterSection(signal) {
+  const lines = { allowed: "Allowed", denied: "Denied" };
+  const checks = new Chart(signal, { title: "Checks and reservations", format: formatRate, lines });
+  const trouble = h("div", {});
+  const tiles = h("dl", { class: "tiles" });
+  const ranking = h("div", {});
+  listen(() => {
+    const { points, latest, error } = activity;
+    const now = currentPoint(activity);
+    const isPartial = latest?.missingNodes.length > 0;
+    const note = isPartial ? "10-second average, incomplete" : "10-second average";
+    fill(trouble, error ? problemBox(error) : isPartial && partialBanner(latest));
+    patch(tiles, [
+      tile("Allowed", formatRate(now.allowed), note),
+      tile("Denied", formatRate(now.denied), note),
+      tile("Open reservations", formatCount(recorded.latest?.sum("tallykeep_reservations"))),
+    ]);
+    checks.update(points);
+    patch(ranking, !error && (latest ? mostDenied(latest) : loadingBox()));
+  }, signal);
+  return section("cluster", "The whole cluster", [trouble, tiles, checks.element, ranking]);
+}
+
+function partialBanner({ missingNodes, upgrading }) {
+  const nodes = missingNodes.map((id) => `node ${id}`).join(" and ");
+  const text = upgrading
+    ? `The checks and denials of ${nodes} are missing until the cluster has switched to release 0.5.`
+    : `The checks and denials of ${nodes}, which did not respond, are missing.`;
+  return banner("warn", "Incomplete.", text);
+}
+
+function mostDenied({ limiters, sinceTime, missingNodes }) {
+  const who = missingNodes.length > 0 ? "The included nodes have" : "The cluster has";
+  if (limiters.length === 0) return emptyBox(`${who} not denied any checks recently.`);
+  return staticTable(`Most denied in the last ${formatDuration(Date.now() - sinceTime)}`, limiters, [
+    { title: "Identifier", cell: customerLink },
+    { title: "Limiter", cell: (row) => safeText(row.name ?? row.id) },
+    { title: "Outcome", cell: (row) => (row.wouldDeny ? "Allowed, but a soft limit would deny" : "Denied") },
+    { title: "Denials (estimated)", kind: "number", cell: (row) => formatCount(row.denied) },
+  ]);
+}
+
+function nodeSection(signal) {
   const requests = new Chart(signal, {
     title: "Requests",
     format: formatRate,
-    lines: { requests: "All", denied: "Denied", errors: "Errors" },
+    lines: { requests: "All", errors: "Errors" },
   });
   const latency = new Chart(signal, {
     title: "Latency",
@@ -27,41 +74,17 @@ export function mount(container, _route, signal) {
   });
   const trouble = h("div", {});
   const tiles = h("dl", { class: "tiles" });
-  const charts = h("div", { class: "charts" }, requests.element, latency.element);
-  fill(container, healthFindings(signal), trouble, tiles, charts, mostDenied(signal), scopeNote(signal));
-
   listen(() => {
-    const { points, latest, error } = recorded;
-    const now = points.at(-1) ?? {};
-    fill(trouble, error && problemBox(error));
+    const now = currentPoint(recorded);
+    fill(trouble, recorded.error && problemBox(recorded.error));
     patch(tiles, [
-      tile("Requests", formatRate(now.requests), "10-second average"),
-      tile("Denied", formatRate(now.denied), "Status 429"),
-      tile("Errors", formatRate(now.errors), "Other 4xx and 5xx", now.errors > 0 && "warn"),
+      tile("Requests", formatRate(now.requests), "A batch is one request"),
+      tile("Errors", formatRate(now.errors), "4xx and 5xx, except 429", now.errors > 0 && "warn"),
       tile("Median latency", formatLatency(now.p50)),
-      tile("Open reservations", formatCount(latest?.sum("tallykeep_reservations")), "In the whole cluster"),
     ]);
-    requests.update(points);
-    latency.update(points);
+    requests.update(recorded.points);
+    latency.update(recorded.points);
   }, signal);
-}
-
-function mostDenied(signal) {
-  const element = h("div", {}, loadingBox());
-  async function load() {
-    try {
-      const { limiters, sinceTime } = await getJson("admin/limiters/top?limit=10", { signal });
-      const table = staticTable(`Most denied in the last ${formatDuration(Date.now() - sinceTime)}`, limiters, [
-        { title: "Identifier", cell: customerLink },
-        { title: "Limiter", cell: (row) => safeText(row.name ?? row.id) },
-        { title: "Outcome", cell: (row) => (row.wouldDeny ? "Allowed, but a soft limit would deny" : "Denied") },
-        { title: "Denials (estimated)", kind: "number", cell: (row) => formatCount(row.denied) },
-      ]);
-      patch(element, limiters.length ? table : emptyBox("This node has not denied any checks recently."));
-    } catch (error) {
-      if (!signal.aborted) fill(element, problemBox(error));
-    }
-  }
-  poll(INTERVAL_MS, load, signal);
-  return element;
+  const charts = h("div", { class: "charts" }, requests.element, latency.element);
+  return section("node", "This node only", [scopeNote(signal), trouble, tiles, charts]);
 }

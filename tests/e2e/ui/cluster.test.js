@@ -127,7 +127,6 @@ test("the cluster view shows a standby's lag, and only warns while the standby i
   assert.equal((await send(own.endpoint(1), "/log", { type: "payment", action: "captured" })).status, 200);
   await card.filter({ hasText: /unreachable.*Lag\d+\.\d s/s }).waitFor();
   await page.locator(".health[data-state=warn]", { hasText: `standby, node ${standby}, does not respond` }).waitFor();
-  await page.locator(".health[data-state=ok]").waitFor();
   await page.locator(".tile", { hasText: "Reachable nodes3 of 3Standbys: 0 of 1" }).waitFor();
   await page.locator(".state[data-state=warn]", { hasText: `Node ${standby} is unreachable` }).waitFor();
   // Ignore the list of past changes, which may contain an election on a busy machine.

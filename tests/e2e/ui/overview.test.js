@@ -18,12 +18,12 @@ before(async () => {
   browser = await startBrowser(context);
 });
 
-/** Sends checks continuously, most of which are denied. Returns a function that stops them. */
-function startLoad() {
+/** Sends batches of an allowed and a denied check to `target` continuously. Returns a function that stops them. */
+function startLoad(target) {
   let shouldStop = false;
-  const body = { identifier: "busy", type: "wix", config: { requests: 3, windowMs: 3_600_000 } };
+  const check = (identifier, requests) => ({ identifier, type: "wix", config: { requests, windowMs: 3_600_000 } });
   const ended = (async () => {
-    while (!shouldStop) await send(endpoint, "/check", body);
+    while (!shouldStop) await send(target, "/check/batch", { checks: [check("busy", 0), check("calm", 1e9)] });
   })();
   return () => {
     shouldStop = true;
@@ -31,22 +31,84 @@ function startLoad() {
   };
 }
 
-test("the overview shows requests, denials and latencies from the node's metrics", async () => {
-  const stop = startLoad();
-  const page = await openPage(browser, endpoint, "#/overview");
-  const tile = (name) => page.locator(".tile", { hasText: name }).locator(".figure");
-  const number = async (name) => Number.parseFloat((await tile(name).first().textContent()).replaceAll(",", ""));
-  await waitFor("requests are drawn", async () => (await number("Requests")) > 1);
-  await waitFor("denials are shown", async () => (await number("Denied")) > 1);
-  await waitFor("a median is known", async () => /^[\d.]+ (µs|ms|s)$/.test(await tile("Median").textContent()));
-  assert.equal(await page.locator(".chart canvas").count(), 2);
-  await page.getByText("Switch to node 2 or node 3.").waitFor();
-  await saveScreenshot(page, "overview");
-  await stop();
+const findFigure = (page, name) =>
+  page.locator(".tile", { has: page.getByText(name, { exact: true }) }).locator(".figure");
+const readFigure = async (page, name) =>
+  Number.parseFloat((await findFigure(page, name).textContent()).replaceAll(",", ""));
+
+test("the overview shows the checks and denials of the whole cluster, and the requests of its own node", async () => {
+  const stop = startLoad(endpoint);
+  const pages = await Promise.all([1, 2].map((id) => openPage(browser, cluster.endpoint(id), "#/overview")));
+  const [page, other] = pages;
+  try {
+    for (const one of pages) {
+      for (const name of ["Allowed", "Denied"]) await waitFor(name, async () => (await readFigure(one, name)) > 1);
+      await one.locator("tr", { hasText: "wix:busy" }).waitFor();
+    }
+    await waitFor("requests are drawn", async () => (await readFigure(page, "Requests")) > 1);
+    assert.match(await findFigure(page, "Median latency").textContent(), /^[\d.]+ (µs|ms|s)$/);
+    await waitFor("the page's own requests are not counted", async () => (await readFigure(other, "Requests")) === 0);
+    await other.getByText(/Only the requests to node 2 are shown here.*Switch to node 1 or node 3\./).waitFor();
+    assert.equal(await page.locator(".chart canvas").count(), 3);
+    await saveScreenshot(other, "overview");
+  } finally {
+    await stop();
+  }
   await send(endpoint, "/reserve", { identifier: "held", config: { requests: 1, windowMs: 60_000 } });
-  await waitFor("the reservation is shown", async () => (await number("Open reservations")) === 1);
-  await waitFor("the page's own requests are not counted", async () => (await number("Requests")) === 0);
+  await waitFor("the reservation is shown", async () => (await readFigure(other, "Open reservations")) === 1);
+  for (const one of pages) {
+    assert.deepEqual(one.violations, []);
+    await one.context().close();
+  }
+});
+
+test("the overview says when nodes are missing, and its rates ignore a node's restart or return", async () => {
+  const page = await openPage(browser, endpoint);
+  await page.goto("about:blank");
+  // Each node denies ten checks a second. Node 2 is missing at first, and later restarts.
+  const counts = (node, startTime, seconds) => ({
+    node,
+    startTime,
+    elapsedMs: 1000 * seconds,
+    allowed: 0,
+    denied: 10 * seconds,
+  });
+  const polls = [[], [], [counts(2, 1, 9000)], [counts(2, 1, 9001)], [counts(2, 2, 1)], [counts(2, 2, 2)], []];
+  let served = 0;
+  await page.route("**/admin/activity?*", (route) => {
+    const second = polls[served] ?? [];
+    served += 1;
+    const nodes = [counts(1, 1, served), ...second];
+    const missingNodes = second.length > 0 ? [] : [2];
+    return route.fulfill({ json: { nodes, missingNodes, upgrading: false, sinceTime: 0, limiters: [] } });
+  });
+  await page.goto(`${endpoint}/ui#/overview`);
+  const rates = await waitFor("all polls are recorded", () =>
+    page.evaluate(async (count) => {
+      // This event makes the page poll at once.
+      document.dispatchEvent(new Event("visibilitychange"));
+      const { points } = (await import("./ui/recorder.js")).activity;
+      return points.length >= count && points.slice(0, count).map(({ denied }) => denied ?? "unknown");
+    }, polls.length - 1),
+  );
+  assert.deepEqual(rates, [10, "unknown", 20, "unknown", 20, 10]);
+  await page.getByText("Incomplete. The checks and denials of node 2, which did not respond, are missing.").waitFor();
+  await page.getByText("Only the requests to node 1").waitFor();
+  assert.equal(await page.getByText("no problems").count(), 0);
   assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+test("the page does not report that there are no problems above a warning", async () => {
+  const page = await openPage(browser, endpoint, "#/cluster");
+  await page.getByText("Node 1 reports no problems").waitFor();
+  await page.route("**/admin/cluster", async (route) => {
+    const findings = [{ severity: "warning", node: 1, message: "the disk is filling up", advice: "free space" }];
+    await route.fulfill({ json: { ...(await (await route.fetch()).json()), findings } });
+  });
+  await page.getByText("Node 1: The disk is filling up.").waitFor();
+  assert.equal(await page.getByText("no problems").count(), 0);
+  await page.unrouteAll({ behavior: "ignoreErrors" });
   await page.context().close();
 });
 
