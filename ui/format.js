@@ -87,12 +87,12 @@ export function dateLabel(ms, lengthMs) {
 }
 
 /**
- * Renders how much of `total` is used, or only `used` if `total` is null. The bar turns amber at `NEAR_PERCENT`, and
+ * Renders how much of `total` is used, or only `used` if `total` is null or 0. The bar turns amber at `NEAR_PERCENT`, and
  * red when nothing is left, unless `canExceed` says that credits or a soft limit allow more.
  */
 export function usageBar(used, total, canExceed) {
-  if (total === null) return formatCount(used);
-  const percent = total > 0 ? Math.floor((100 * used) / total) : 100;
+  if (!total) return formatCount(used);
+  const percent = Math.floor((100 * used) / total);
   const state = percent >= 100 && !canExceed ? "bad" : percent >= NEAR_PERCENT ? "warn" : "ok";
   return h(
     "span",

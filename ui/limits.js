@@ -68,7 +68,7 @@ export const describePlan = ({ limits }) =>
   Object.entries(limits).map(([key, one]) => `${key}: ${describeChange(one)}`);
 
 /** Lists the terms that are set, each with its title, its value in words, and the request fields that remove it. */
-export function listTerms({ plan, pendingPlan: next, overrides, block, billingPeriod }) {
+export function listTerms({ plan, pendingPlan: next, overrides = {}, block, billingPeriod }) {
   const until = ({ expiresTime }) => (expiresTime ? `until ${utcSecond(expiresTime)}` : "until removed");
   const term = (name, title, text) => ({ title, text, removal: { remove: [name] } });
   const override = (key, text) => ({ title: `Override of ${key}`, text, removal: { removeOverrides: [key] } });

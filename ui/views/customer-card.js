@@ -8,7 +8,7 @@ import { link } from "../router.js";
 import { staticTable } from "../table.js";
 import { denialsTable, describeCredits, describeDenial } from "./customer-history.js";
 import { confirmGrant, confirmRefund, confirmReset, confirmRevoke } from "./limiter-change.js";
-import { removeTerm, setTerm } from "./policy-change.js";
+import { confirmBlock, removeTerm, setTerm } from "./policy-change.js";
 
 const CHART_DAYS = 31;
 const DAY_MS = 86_400_000;
@@ -18,10 +18,13 @@ const DENIAL_WARNING_MS = 3_600_000;
 /** Returns the most that a limit allows at once. The node reports it only for the limits of policies. */
 const capacity = (count) => count.limit ?? parseLimit(count).burst ?? parseLimit(count).requests;
 const remainder = (count) => count.remaining ?? Math.max(0, capacity(count) - count.count);
+/** The node's count includes holds, but its overage and the bills do not. */
+const countUsed = ({ count, held = 0 }) => count - held;
 /** The node reports a cap only where it has an effect, which is on a soft limit. */
 const isCapped = (count) => count.overageCap !== undefined;
 const isEnforced = (count) => !parseLimit(count).soft || isCapped(count);
 const isDenying = (count) => count.remaining === 0 && isEnforced(count);
+const isPrepaid = (count) => count.balance !== undefined && parseLimit(count).requests === 0;
 const quoteLimit = (count) => `“${escapeText(describeRate(parseLimit(count)))}”`;
 
 function numberColumn(title, key = title.toLowerCase()) {
@@ -39,7 +42,7 @@ export function isDenied({ rule, limiter }) {
 export function customerCard(found, status, done, signal) {
   const { rule, policy, limiter, periods, credits, denials } = found;
   const { binding, type, identifier } = rule;
-  const terms = policy ? listTerms(rule) : [];
+  const terms = listTerms(rule);
   const unmetered = limiter.limits.filter((count) => !parseLimit(count).metered);
   const isCounted = (counts) => counts.some(({ count }) => count > 0);
   // A bill can outlast its limit, and then has no count.
@@ -58,12 +61,13 @@ export function customerCard(found, status, done, signal) {
     h("h2", {}, heading, pill, h("code", { class: "note" }, binding)),
     actions(
       policy && button("Set a term…", () => setTerm(found, status, done)),
+      !policy && type && button("Block…", () => confirmBlock(rule, status, done), "danger"),
       grantable.length > 0 && button("Grant credits…", () => confirmGrant(rule, grantable, status, done)),
       (isCounted(limiter.limits) || billed.length > 0) && button("Refund…", refund),
       isCounted(unmetered) && button("Reset…", reset, "danger"),
     ),
     decisionBanner(found),
-    limiter.limits.length > 0 && countsTable(limiter.limits),
+    limiter.limits.length > 0 && countsTable(limiter.limits, Boolean(rule.block)),
     periods.filter(({ status, credits }) => status === "open" && credits).map(creditsLine),
     denials.length > 0 && denialsTable(denials, limiter.limits),
     terms.length > 0 && termsTable(terms, (term) => removeTerm(rule, term, status, done)),
@@ -100,7 +104,7 @@ function explainDenial(count, credits) {
   const name = quoteLimit(count);
   if (count.algorithm === "concurrency") return `Open reservations hold all of the limit ${name}. `;
   const reset = count.resetTime ? ["It resets ", timeTag(count.resetTime), ". "] : [];
-  const isAllowanceHeld = count.count - count.held < count.limit;
+  const isAllowanceHeld = countUsed(count) < count.limit;
   const isCapHeld = isCapped(count) && count.overage < count.overageCap;
   const isHeld = count.held > 0 && (isAllowanceHeld || isCapHeld || credits.some(({ limit }) => limit === count.name));
   if (isCapped(count)) {
@@ -109,17 +113,25 @@ function explainDenial(count, credits) {
     return [`The limit ${name} has reached ${cap}. `, ...reset];
   }
   if (count.balance === undefined) return [`The limit ${name} is used up. `, ...reset];
+  if (isPrepaid(count)) {
+    const what = isHeld ? "Open reservations hold the remaining credits" : "No credits remain";
+    return `${what} for “${escapeText(count.name)}”. `;
+  }
   if (isHeld) return [`Open reservations hold the rest of the allowance ${name} and of any credits. `, ...reset];
   return [`The allowance ${name} is used up, and no credits remain. `, ...reset];
 }
 
-function countsTable(counts) {
+function countsTable(counts, isBlocked) {
   const describe = (count) => {
     const limit = parseLimit(count);
     const notes = [describeOptions(limit), count.limit === null && "specified by a check or by an earlier policy"];
-    return [safeText(describeRate(limit)), h("div", { class: "note" }, notes.filter(Boolean).join(", "))];
+    const title = isPrepaid(count) && !limit.soft ? `${count.name}: prepaid` : describeRate(limit);
+    return [safeText(title), h("div", { class: "note" }, notes.filter(Boolean).join(", "))];
   };
-  const usage = (count) => usageBar(count.count, capacity(count), count.balance || parseLimit(count).soft);
+  const usage = (count) => [
+    usageBar(countUsed(count), capacity(count), count.balance || parseLimit(count).soft),
+    isPrepaid(count) && h("div", { class: "note" }, `${formatCount(count.balance)} credits left`),
+  ];
   const overage = (count) => (isCapped(count) ? usageBar(count.overage, count.overageCap, !isDenying(count)) : NONE);
   return staticTable("Limits", counts, [
     { title: "Limit", cell: describe },
@@ -127,7 +139,7 @@ function countsTable(counts) {
     ...(counts.some(isCapped) ? [{ title: "Overage", kind: "wide", cell: overage }] : []),
     numberColumn("Held"),
     numberColumn("Credits", "balance"),
-    { title: "Remaining", kind: "number", cell: (count) => formatCount(remainder(count)) },
+    { title: "Remaining", kind: "number", cell: (count) => formatCount(isBlocked ? 0 : remainder(count)) },
     { title: "Resets", kind: "brief", cell: ({ resetTime }) => (resetTime === null ? NONE : timeTag(resetTime)) },
   ]);
 }

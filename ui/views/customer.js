@@ -13,7 +13,7 @@ import { reservationList } from "./customer-reservations.js";
 
 /** Number of limiters that are looked up concurrently. There can be a thousand policies. */
 const CONCURRENCY = 4;
-/** No route lists the types that have no policy, so they are taken from the names of a sample of limiters. */
+/** No route lists the types that have neither a policy nor blocks, so they are taken from the names of a sample of limiters. */
 const SAMPLE_LIMITERS = 1_000;
 const SAMPLE_TYPES_MAX = 20;
 
@@ -45,10 +45,9 @@ export function mount(container, { query }, viewSignal) {
     load();
   }
 
-  // The policy of the requested type is shown even if it is unused, so that terms can be set.
-  const isShown = ({ rule, policy, limiter, periods, credits, denials }) =>
-    (policy && (rule.type === type || listTerms(rule).length > 0)) ||
-    limiter.limits.some(({ count, remaining }) => count > 0 || remaining === 0) ||
+  const isUsed = ({ rule, limiter, periods, credits, denials }) =>
+    listTerms(rule).length > 0 ||
+    limiter.limits.some(({ count }) => count > 0) ||
     periods.length + credits.length + denials.length > 0;
 
   const load = startLoading(results, viewSignal, async (signal) => {
@@ -58,6 +57,12 @@ export function mount(container, { query }, viewSignal) {
     ]);
     const searches = await Promise.all(bindings.map((binding) => searchBinding(binding, query, denials, signal)));
     const found = searches.flatMap(({ found }) => found);
+    // The requested type is shown even if it is unused, so that terms can be set: in the bindings that know it, or else
+    // in the first.
+    const ofType = found.filter(({ rule }) => type && rule.type === type);
+    const known = ofType.filter((one) => one.policy || isUsed(one));
+    const requested = known.length > 0 ? known : ofType.slice(0, 1);
+    const isShown = (one) => isUsed(one) || requested.includes(one);
     const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
     const unused = found.filter((one) => !isShown(one) && one.policy);
     const usedBindings = [...new Set(shown.map(({ rule }) => rule.binding))];
@@ -71,7 +76,7 @@ export function mount(container, { query }, viewSignal) {
       usedBindings.map((binding) => reservationList(binding, identifier, status, onChanged, signal)),
       shown.length === 0 && emptyBox("No usage was found. The identifier must match exactly, including its case."),
       searches.some((one) => one.isTruncated) && emptyBox('To list older periods, run "tallykeep usage".'),
-      searches.some((one) => one.isSampled) && typeForm(query),
+      typeForm(query),
       timeline(identifier, signal),
       unused.length > 0 && unusedTable(unused.map(({ rule }) => rule)),
     );
@@ -80,18 +85,19 @@ export function mount(container, { query }, viewSignal) {
 
 /**
  * Looks up an identifier in one binding. `found` contains the data of a card for each limiter that may count it.
- * `isTruncated` is true if older periods were not fetched, and `isSampled` if a type without a policy may be missing.
+ * `isTruncated` is true if older periods were not fetched.
  */
 async function searchBinding(binding, query, allDenials, signal) {
   const { identifier } = query;
   const get = (path, parameters = {}) => getJson(withQuery(path, parameters), { signal });
-  const [{ policies }, sample, usage] = await Promise.all([
+  const [{ policies, typesWithoutPolicy = [] }, sample, usage] = await Promise.all([
     get("admin/policies"),
     get("admin/objects", { binding, limit: SAMPLE_LIMITERS }),
     readPages("periods", undefined, (cursor) => get("usage", { binding, identifier, cursor }), Infinity),
   ]);
   const denied = allDenials.filter((one) => one.binding === binding);
-  const known = [query, ...policies.filter((one) => one.binding === binding), ...usage.periods].map(({ type }) => type);
+  const withTerms = [...policies, ...typesWithoutPolicy].filter((one) => one.binding === binding);
+  const known = [query, ...withTerms, ...usage.periods].map(({ type }) => type);
   const sampled = [...new Set(sample.objects.map(({ name }) => name?.match(/^([^:]+):/)?.[1]))];
   const types = new Set([...known, ...sampled.slice(0, sample.cursor ? SAMPLE_TYPES_MAX : 0)].filter(Boolean));
   const waiting = [
@@ -109,7 +115,7 @@ async function searchBinding(binding, query, allDenials, signal) {
     const policy = policies.find((one) => one.binding === binding && one.type === type);
     const customer = { binding, type, identifier };
     const [terms, credits] = await Promise.all([
-      policy && get("terms", customer),
+      withTerms.some((one) => one.type === type) && get("terms", customer).catch(ignoreNotFound),
       type ? get("grants", customer).then(({ grants }) => grants) : [],
     ]);
     const denials = denied.filter(({ id }) => id === limiter.id);
@@ -121,7 +127,12 @@ async function searchBinding(binding, query, allDenials, signal) {
   while (paths.length > 0) {
     for (const one of await Promise.all(paths.splice(0, CONCURRENCY).map(lookUp))) found.set(one.limiter.id, one);
   }
-  return { found: [...found.values()], isTruncated: Boolean(usage.cursor), isSampled: Boolean(sample.cursor) };
+  return { found: [...found.values()], isTruncated: Boolean(usage.cursor) };
+}
+
+/** Under a type without a policy, the node finds only the terms of blocked identifiers. */
+function ignoreNotFound(error) {
+  if (error.status !== 404) throw error;
 }
 
 function typeForm({ identifier, type }) {

@@ -125,6 +125,27 @@ function changeTerms({ binding, type, identifier }, change, confirm) {
   return postJson(withQuery("terms", { binding }), { type, identifier, ...change, confirm });
 }
 
+/** Opens the dialog that blocks the identifier on a customer's card. This is the only term that needs no policy. */
+export function confirmBlock(rule, status, done) {
+  const { fields, read } = blockForm(rule);
+  const group = h("fieldset", { class: "stack" }, fields);
+  confirmChange("Block this customer?", "Block", status, done, {
+    isDanger: true,
+    intro: [
+      "All checks and reservations of ",
+      subject(rule.identifier),
+      " with the type ",
+      subject(rule.type),
+      " are denied.",
+    ],
+    fields: group,
+    async apply(confirm) {
+      await changeTerms(rule, read(group.elements), confirm);
+      return "The customer was blocked.";
+    },
+  });
+}
+
 /** Opens the dialog that sets one term of the identifier on a customer's card. */
 export function setTerm({ rule, policy: { plans }, limiter }, status, done) {
   const limits = limiter.limits.filter(({ limit }) => limit !== null).map(parseLimit);

@@ -22,6 +22,8 @@ const press = (parent, name) => parent.getByRole("button", { name, exact: true }
 
 test("the policy editor sets a cap, keeps it during another edit, and removes it", async () => {
   await putPolicy(endpoint, "model", { limits: [TOKENS] });
+  // Removing the cap requires a confirmation only if the policy is in use.
+  await send(endpoint, "/check", { type: "model", identifier: "globex" });
   const page = await openPage(browser, endpoint, "#/policies");
   const dialog = page.getByRole("dialog");
   for (const [label, value, expected] of [
@@ -40,14 +42,16 @@ test("the policy editor sets a cap, keeps it during another edit, and removes it
 });
 
 test("a customer's page explains a denial by a cap, and an override changes or removes the cap", async () => {
-  await putPolicy(endpoint, "model", { limits: [{ ...TOKENS, overage: 500 }] });
+  await putPolicy(endpoint, "model?confirm=true", { limits: [{ ...TOKENS, overage: 500 }] });
   const use = async (path, cost) => (await send(endpoint, path, { type: "model", identifier: "acme", cost })).status;
   assert.deepEqual([await use("/check", 1200), await use("/reserve", 300), await use("/check", 301)], [200, 200, 429]);
   const page = await openPage(browser, endpoint, "#/customer?identifier=acme");
   const dialog = page.getByRole("dialog");
   const table = (name) => page.getByRole("table", { name, exact: true });
   await page.getByText(/Denied\. Open reservations hold the rest .* up to its overage cap of 500\./).waitFor();
-  await table("Limits").getByText("200 of 500").waitFor();
+  // The allowance and the cap, less the 1,200 that were used and the 300 that are held, leave nothing.
+  const figures = (await table("Limits").locator("td").allTextContents()).slice(1, 6);
+  assert.deepEqual(figures, ["1,200 of 1,000 120%", "200 of 500 40%", "300", "0", "0"]);
   await table("Limits").getByText("metered, soft, overage capped at 500").waitFor();
   await table("Recent denials").getByText("Insufficient allowance, credits and capped overage").waitFor();
 

@@ -407,6 +407,73 @@ test("a customer who exceeds a soft limit is not shown as denied", async () => {
   await checkLayoutsAndClose(page, "soft");
 });
 
+test("a prepaid customer sees their credits, and a prepaid product that was never used denies nobody", async () => {
+  const limits = [{ name: "tokens", requests: 0, period: "year", metered: true }];
+  for (const type of ["prepaid", "unbought"]) await put(type, { limits });
+  await send(endpoint, "/grants", {
+    type: "prepaid",
+    identifier: "aperture",
+    limit: "tokens",
+    id: "pi_3",
+    amount: 500,
+  });
+  await use("prepaid", "aperture", 3);
+  const page = await openPage(browser, endpoint, "#/customer?identifier=aperture");
+  await waitForRows(page.getByRole("table", { name: "Limits" }), [["3497 credits left", 0, 497, 497]], 1);
+  await page.getByRole("table", { name: "without usage" }).getByText("unbought").waitFor();
+  assert.deepEqual(await page.locator(".card .health strong").allTextContents(), ["Within all limits."]);
+
+  await page.goto(`${endpoint}/ui#/usage`);
+  const cells = page.locator("tbody tr").last().filter({ hasText: "aperture" }).locator("td");
+  await cells.first().waitFor();
+  assert.deepEqual((await cells.allTextContents()).slice(3, 5), ["3", "497"]);
+  await page.goto(`${endpoint}/ui#/usage?percent=100`);
+  await cells.first().waitFor({ state: "detached" });
+  await page.getByRole("link", { name: "acme" }).waitFor();
+  assert.equal(await page.getByText("aperture").count(), 0);
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+test("a customer can be blocked and unblocked under a type without a policy", async () => {
+  const config = { requests: 9, windowMs: 3_600_000 };
+  const check = async (type) => (await send(endpoint, "/check", { type, identifier: "mallory", config })).status;
+  await check("search");
+  const page = await openPage(browser, endpoint, "#/customer?identifier=mallory");
+  const dialog = page.getByRole("dialog");
+  const card = (type) => page.locator(".card", { has: page.getByRole("heading", { name: type }) });
+  async function block(type) {
+    await press(card(type), "Block…");
+    await press(dialog, "Block");
+    await card(type).getByText("Denied. This customer is blocked.").waitFor();
+  }
+  await block("search");
+  assert.equal(await card("search").locator("[data-title=Remaining]").textContent(), "0");
+  assert.equal(await check("search"), 429);
+  await press(card("search"), "Remove…");
+  await press(dialog, "Remove");
+  await card("search").getByRole("table", { name: "Terms" }).waitFor({ state: "detached" });
+  assert.equal(await check("search"), 200);
+
+  // The search must find a block even if no check of its type was ever sent.
+  await page.getByLabel("Type").fill("signup");
+  await press(page, "Look up");
+  await block("signup");
+  await page.goto(`${endpoint}/ui?again#/customer?identifier=mallory`);
+  await card("signup").getByText("Denied. This customer is blocked.").waitFor();
+  assert.equal(await check("signup"), 429);
+  await checkLayoutsAndClose(page, "blocked");
+});
+
+test("the policy table keeps a short type on one line beside long limits", async () => {
+  const limit = { requests: 1_000_000, period: "month", timeZone: "America/Los_Angeles", metered: true };
+  await put("models", { limits: [{ ...limit, name: "tokens".repeat(8), alertPercents: [50, 80, 90, 100] }] });
+  const page = await openPage(browser, endpoint, "#/policies", { viewport: { width: 1300, height: 900 } });
+  const { height } = await page.getByText("models", { exact: true }).boundingBox();
+  assert.ok(height < 30, `the type is ${height} px high`);
+  await page.context().close();
+});
+
 test("the change history of a policy imported from Envoy is still shown after the policy is deleted", async () => {
   const headers = { "Content-Type": "application/json" };
   const policies = [{ type: "web/remote_address", limits: [{ requests: 9, windowMs: 60_000 }] }];

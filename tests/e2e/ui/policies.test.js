@@ -90,6 +90,7 @@ test("every kind of limit is displayed as readable text and round-trips through 
   assert.deepEqual(await read(), stored);
   // The customer view must describe the limits in the same words as the policy view.
   await search(page, "ann");
+  await page.getByRole("table", { name: "without usage" }).getByRole("link", { name: "kinds" }).click();
   await page.locator(".card").waitFor();
   const cells = await page.locator("[data-title=Limit]").allTextContents();
   assert.deepEqual(
