@@ -67,15 +67,26 @@ function describeChange(change) {
 export const describePlan = ({ limits }) =>
   Object.entries(limits).map(([key, one]) => `${key}: ${describeChange(one)}`);
 
+/** Returns an identifier's overrides without the caps, which the node repeats in them. */
+export function readOverrides({ overrides = {}, caps = {} }) {
+  const isSet = ([field, value]) => value !== null && field !== "expiresTime";
+  const entries = Object.entries(overrides).map(([key, one]) => [key, key in caps ? { ...one, overage: null } : one]);
+  return Object.fromEntries(entries.filter(([, change]) => Object.entries(change).some(isSet)));
+}
+
 /** Lists the terms that are set, each with its title, its value in words, and the request fields that remove it. */
-export function listTerms({ plan, pendingPlan: next, overrides = {}, block, billingPeriod }) {
+export function listTerms(terms) {
+  const { plan, pendingPlan: next, caps = {}, block, billingPeriod } = terms;
+  const overrides = readOverrides(terms);
   const until = ({ expiresTime }) => (expiresTime ? `until ${utcSecond(expiresTime)}` : "until removed");
   const term = (name, title, text) => ({ title, text, removal: { remove: [name] } });
   const override = (key, text) => ({ title: `Override of ${key}`, text, removal: { removeOverrides: [key] } });
+  const cap = (key, text) => ({ title: `Cap of ${key}`, text, removal: { removeCaps: [key] } });
   return [
     plan && term("plan", "Plan", plan),
     next && term("pendingPlan", "Pending plan", `${next.plan ?? "none"}, from ${utcSecond(next.time)}`),
     ...Object.entries(overrides).map(([key, change]) => override(key, `${describeChange(change)}, ${until(change)}`)),
+    ...Object.entries(caps).map(([key, one]) => cap(key, `${describeOptions(one)}, ${until(one)}`)),
     block && term("block", "Block", until(block)),
     billingPeriod && term("billingPeriod", "Billing period", describeOptions(billingPeriod) || "default"),
   ].filter(Boolean);

@@ -4,7 +4,7 @@ import { encodePath, postJson, request, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
 import { field, h, numberInput, readTime, select, textInput, timeInput } from "../dom.js";
 import { escapeText, formatCount } from "../format.js";
-import { parseLimit } from "../limits.js";
+import { parseLimit, readOverrides } from "../limits.js";
 import { alertFields, limitEditor, readAlerts, readLimits } from "./limit-editor.js";
 
 const MODES = Object.entries({ "": "Unchanged", false: "Hard: can deny", true: "Soft: can be exceeded" });
@@ -57,11 +57,6 @@ export function deletePolicy(policy, status, done) {
 const futureTime = (label, ms) => field(label, timeInput("time", ms, Date.now()));
 const readNumber = (input) => (input?.value ? input.valueAsNumber : undefined);
 
-function readCap(input) {
-  if (!input?.value) return undefined;
-  return input.value === "unlimited" ? input.value : Number(input.value);
-}
-
 // The form of a term has a `title`, `fields` that show the stored value, and `read`, which returns the request fields.
 
 function planForms({ plan: current, pendingPlan: next }, plans) {
@@ -105,20 +100,28 @@ function overrideForm({ key, algorithm, metered }, change) {
     field("Amount", numberInput("requests", change.requests, { min: 0 })),
     algorithm === "token-bucket" && field("Burst", numberInput("burst", change.burst)),
     field("Mode", select({ name: "soft" }, MODES, String(change.soft))),
-    metered && field("Overage cap, if soft (a number, or unlimited)", textInput("cap", change.overage, CAP_ATTRIBUTES)),
     ...(metered ? alertFields(change) : []),
     futureTime("Until, in your local time (optional)", change.expiresTime),
   ];
   function read(inputs) {
-    const amounts = {
-      requests: readNumber(inputs.requests),
-      burst: readNumber(inputs.burst),
-      overage: readCap(inputs.cap),
-    };
+    const amounts = { requests: readNumber(inputs.requests), burst: readNumber(inputs.burst) };
     const soft = inputs.soft.value ? inputs.soft.value === "true" : undefined;
     return { overrides: { [key]: { ...amounts, soft, ...readAlerts(inputs), expiresTime: readTime(inputs.time) } } };
   }
   return { title: `Override of ${escapeText(key)}`, fields, read };
+}
+
+function capForm({ key }, { overage, expiresTime } = {}) {
+  const cap = textInput("cap", overage, { ...CAP_ATTRIBUTES, required: true });
+  const fields = [
+    field("Overage cap, if soft (a number, or unlimited)", cap),
+    futureTime("Until, in your local time (optional)", expiresTime),
+  ];
+  const read = ({ time }) => {
+    const overage = cap.value === "unlimited" ? cap.value : Number(cap.value);
+    return { overrides: { [key]: { overage, expiresTime: readTime(time) } } };
+  };
+  return { title: `Cap of ${escapeText(key)}`, fields, read };
 }
 
 function changeTerms({ binding, type, identifier }, change, confirm) {
@@ -149,10 +152,12 @@ export function confirmBlock(rule, status, done) {
 /** Opens the dialog that sets one term of the identifier on a customer's card. */
 export function setTerm({ rule, policy: { plans }, limiter }, status, done) {
   const limits = limiter.limits.filter(({ limit }) => limit !== null).map(parseLimit);
-  const overrides = limits.map((limit) => overrideForm(limit, rule.overrides[limit.key] ?? {}));
+  const overrides = limits.map((limit) => overrideForm(limit, readOverrides(rule)[limit.key] ?? {}));
+  const caps = limits.filter(({ metered }) => metered).map((limit) => capForm(limit, rule.caps?.[limit.key]));
   const forms = [
     plans.length > 0 ? planForms(rule, plans) : [],
     overrides,
+    caps,
     blockForm(rule),
     billingPeriodForm(rule),
   ].flat();

@@ -41,7 +41,7 @@ test("the policy editor sets a cap, keeps it during another edit, and removes it
   await page.context().close();
 });
 
-test("a customer's page explains a denial by a cap, and an override changes or removes the cap", async () => {
+test("a customer's page explains a denial by a cap, and changes or removes the customer's own cap", async () => {
   await putPolicy(endpoint, "model?confirm=true", { limits: [{ ...TOKENS, overage: 500 }] });
   const use = async (path, cost) => (await send(endpoint, path, { type: "model", identifier: "acme", cost })).status;
   assert.deepEqual([await use("/check", 1200), await use("/reserve", 300), await use("/check", 301)], [200, 200, 429]);
@@ -55,19 +55,23 @@ test("a customer's page explains a denial by a cap, and an override changes or r
   await table("Limits").getByText("metered, soft, overage capped at 500").waitFor();
   await table("Recent denials").getByText("Insufficient allowance, credits and capped overage").waitFor();
 
-  async function override(label, value, expected) {
+  async function setTerm(title, label, value, expected) {
     await press(page, "Set a term…");
+    await dialog.getByLabel("Term").selectOption({ label: title });
     await dialog.getByLabel(label).fill(value);
     await press(dialog, "Set");
     await table("Terms").getByText(`${expected}, until removed`, { exact: true }).waitFor();
-    await table("Timeline").getByText(`Override of tokens: ${expected}, until removed`, { exact: true }).waitFor();
+    await table("Timeline").getByText(`${title}: ${expected}, until removed`, { exact: true }).waitFor();
   }
-  await override("Overage cap", "unlimited", "no overage cap");
+  await setTerm("Cap of tokens", "Overage cap", "unlimited", "no overage cap");
   assert.equal(await page.getByText("Denied.", { exact: true }).count(), 0);
-  await override("Amount", "900", "900, no overage cap");
-  await override("Overage cap", "0", "900, overage capped at 0");
-  await override("Amount", "1000", "1,000, overage capped at 0");
-  await override("Overage cap", "200", "1,000, overage capped at 200");
+  await setTerm("Override of tokens", "Amount", "900", "900");
+  await setTerm("Cap of tokens", "Overage cap", "200", "overage capped at 200");
+  await setTerm("Override of tokens", "Amount", "1000", "1,000");
   await page.getByText(/Denied\. The limit .* has reached its overage cap of 200\./).waitFor();
+  await table("Terms").getByRole("row", { name: "Cap of tokens" }).getByRole("button").click();
+  await press(dialog, "Remove");
+  await table("Limits").getByText("tokens: 1,000 per calendar year").waitFor();
+  await table("Limits").getByText("metered, soft, overage capped at 500").waitFor();
   await checkLayoutsAndClose(page, "cap");
 });

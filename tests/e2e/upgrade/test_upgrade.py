@@ -33,7 +33,6 @@ INSPECTIONS = [
     "policy list",
     "policy get models",
     "plans list models",
-    "terms list models",
     "terms show models acme",
     "grants list",
     "usage",
@@ -93,6 +92,7 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     check_sales(site, load)
     check_earlier_jobs(site, sellers, jobs)
     check_confirmation(site, expired_job)
+    check_earlier_cap(site)
     check_caps(site, sellers)
     check_blocks(site)
     site.assert_equal_state()
@@ -112,6 +112,7 @@ def open_shop(site, sellers):
         sign_up(site, seller.name, "pro", credits=20)
     sign_up(site, "acme", "pro", credits=1000)
     site.run(OLD, "terms block models mallory")
+    site.run(OLD, "terms override models thrifty tokens=50,soft,overage=30")
     assert sellers[0].call("check", "acme", 400) == "allowed"
     assert close_period(site, "acme") == (100, 300, 0)
     site.run(OLD, f"usage acme --receipts {site.folder}/receipts-old")
@@ -177,6 +178,8 @@ def cause_faults(site, load, node):
 def check_before_switch(site, stage):
     assert site.read_versions() == {site.old_version}
     check_blocks_wait_for_switch(site)
+    for node in VOTERS:
+        site.run(NEW, "terms remove models thrifty --cap tokens", codes=(4,), node=node)
     for line in INSPECTIONS:
         assert site.run(OLD, line).stdout == site.run(NEW, line).stdout, line
     for node in site.releases:
@@ -270,6 +273,16 @@ def check_confirmation(site, job):
     assert list_reservations(site, "patient") == [job]
     site.run(OLD, f"reservation commit {job} --cost tokens=110")
     assert close_period(site, "patient") == (100, 10, 0)
+
+
+def check_earlier_cap(site):
+    """A cap that the old release has stored in an override is now a term of its own."""
+    for release, line, limit in [
+        (OLD, "override models thrifty tokens=60,soft", "tokens=60/month,metered,soft,overage=30"),
+        (OLD, "remove models thrifty --override tokens", "tokens=0/month,metered,overage=30"),
+        (NEW, "remove models thrifty --cap tokens", "tokens=0/month,metered"),
+    ]:
+        assert site.run(release, f"terms {line}").stdout.split()[-1] == limit
 
 
 def check_caps(site, sellers):
