@@ -90,7 +90,7 @@ test("the cluster still decides checks of other identifiers after one identifier
   assert.deepEqual(await client.check({ identifier: "old", type: "api", limits: LIMIT }), COUNTED);
 });
 
-test("once 100 batches of a flood are queued, its checks are denied, and the cluster still decides others", async (t) => {
+test("once 100 batches of a flood are queued, its checks use the fallback, and the cluster decides others", async (t) => {
   captureErrors(t);
   const node = await startCheckNode(t, () => ({ ...ALLOWED, allowed: false }));
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 120_000 });
@@ -101,7 +101,7 @@ test("once 100 batches of a flood are queued, its checks are denied, and the clu
   );
   assert.deepEqual(
     results.filter(({ counted }) => counted === false).map(({ allowed }) => allowed),
-    [false, false],
+    [true, true],
   );
 });
 

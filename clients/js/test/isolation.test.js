@@ -15,7 +15,7 @@ const RESPONSE = { ...ALLOWED, results: [{ status: 200, ...ALLOWED }], refunded:
 const TIMEOUT_MS = 60_000;
 const OPTIONS = { timeout: 30_000 };
 
-const login = (identifier) => ({ identifier, type: "login", limits: { requests: 100, windowMs: 600_000 } });
+const login = (identifier, requests = 100) => ({ identifier, type: "login", limits: { requests, windowMs: 600_000 } });
 const fail = (response) => problem(response, 503, "overloaded", { "Retry-After": "600" });
 
 /** Creates a client whose node holds the requests that mention the attacker, until the test responds. */
@@ -46,28 +46,28 @@ for (const [kind, call] of Object.entries(FLOODS)) {
   });
 }
 
-test("calls that expire in the queue of a flood are denied, and start no outage", OPTIONS, async (t) => {
+test("calls that expire in the queue of a flood use the fallback, and start no outage", OPTIONS, async (t) => {
   const advance = stopClock(t);
   const { client, held } = await setUp(t);
-  const calls = Array.from({ length: 200 }, () => client.checkAll({ checks: [login("attacker")] }));
+  const calls = Array.from({ length: 200 }, () => client.checkAll({ checks: [login("attacker", 50)] }));
   await waitFor("two lanes are full", () => held.length === 128);
   advance(TIMEOUT_MS - 500);
   for (const response of held) json(response, 200, RESPONSE);
-  assert.equal((await Promise.all(calls)).filter(({ allowed }) => allowed).length, 128);
+  assert.equal((await Promise.all(calls)).filter(({ allowed }) => allowed).length, 128 + 50);
   assert.ok((await client.check(login("customer"))).counted);
 });
 
-test("a call that fails after most of its time in the queue starts no outage", OPTIONS, async (t) => {
-  const advance = stopClock(t);
+test("a failure starts no outage if the cluster has decided something since the call", OPTIONS, async (t) => {
   const { client, held } = await setUp(t);
-  const late = client.check(login("attacker"));
-  advance(0.6 * TIMEOUT_MS);
-  fail(await waitFor("the call is sent", () => held[0]));
-  await late;
+  const failing = client.check(login("attacker"));
+  const response = await waitFor("the call is sent", () => held[0]);
+  await client.check(login("customer"));
+  fail(response);
+  await failing;
   assert.ok((await client.check(login("customer"))).counted);
 });
 
-test("a flood starts an outage once the cluster has decided nothing for a timeout", OPTIONS, async (t) => {
+test("a flood starts an outage once the cluster has decided nothing since the call", OPTIONS, async (t) => {
   const advance = stopClock(t);
   const { client, held } = await setUp(t);
   const attack = () => client.checkAll({ checks: [login("attacker")] });

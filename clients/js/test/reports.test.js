@@ -39,10 +39,10 @@ test("the client stops resending usage five minutes after an attempt with an unk
   const client = new Client({ endpoints: [node.endpoint], fallback: "allow", timeoutMs: 60_000 });
   await client.check({ identifier: "perhaps applied", type: "t" });
   await client.check({ identifier: "never sent", type: "t" });
-  await waitFor("the report is abandoned", () => lines.callCount() > 0);
+  await waitFor("the report is abandoned", () => lines.callCount() > 1);
   assert.deepEqual(
     lines.calls.map((call) => JSON.parse(call.arguments[0]).identifier),
-    ["never sent"],
+    ["perhaps applied", "never sent"],
   );
   assert.deepEqual(
     keys.map((key) => keys.indexOf(key)),

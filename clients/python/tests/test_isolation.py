@@ -61,41 +61,47 @@ def test_flood_delays_no_other_call(nodes: Nodes, kind: str) -> None:
     asyncio.run(run())
 
 
-def test_calls_that_expire_in_the_queue_of_a_flood_are_denied_and_start_no_outage(
+def test_calls_that_expire_in_the_queue_of_a_flood_use_the_fallback_and_start_no_outage(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (node,) = nodes(lambda reply, _: reply.json(200, RESPONSE))
 
     async def run() -> None:
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
-            flood = asyncio.gather(*[client.check("attacker", limits=LIMITS) for _ in range(20)])
+            limits = [Limit(15, 600_000)]
+            flood = asyncio.gather(*[client.check("attacker", limits=limits) for _ in range(20)])
             await asyncio.sleep(0)
             advance_clock(monkeypatch, 59.5)
-            assert [one.allowed for one in await flood] == [True] * 4 + [False] * 16
+            assert [one.allowed for one in await flood] == [True] * 15 + [False] * 5
             assert not node.requests
             assert (await client.check("visitor", limits=LIMITS)).counted
 
     asyncio.run(run())
 
 
-def test_call_that_fails_after_most_of_its_time_in_the_queue_starts_no_outage(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+def test_failure_starts_no_outage_if_the_cluster_has_decided_something_since_the_call(
+    nodes: Nodes,
 ) -> None:
-    (node,) = nodes(lambda reply, _: reply.problem(503, "overloaded", {"Retry-After": "600"}))
+    has_decided = threading.Event()
+
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        if b"attacker" not in request.body:
+            return reply.json(200, RESPONSE)
+        has_decided.wait(60)
+        return reply.problem(503, "overloaded", {"Retry-After": "600"})
 
     async def run() -> None:
-        async with AsyncClient([node.endpoint], timeout_s=60) as client:
-            late = asyncio.create_task(client.check("a", limits=LIMITS))
-            await asyncio.sleep(0)
-            advance_clock(monkeypatch, 40)
-            assert not (await late).counted
-            node.handler = lambda reply, _: reply.json(200, RESPONSE)
-            assert (await client.check("a", limits=LIMITS)).counted
+        async with AsyncClient([nodes(respond)[0].endpoint], timeout_s=60) as client:
+            failing = asyncio.create_task(FLOODS["atomic"](client, ""))
+            await client.check("visitor", limits=LIMITS)
+            has_decided.set()
+            assert not (await failing).counted
+            assert (await client.check("visitor", limits=LIMITS)).counted
 
     asyncio.run(run())
 
 
-def test_flood_starts_an_outage_once_the_cluster_has_decided_nothing_for_a_timeout(
+def test_flood_starts_an_outage_once_the_cluster_has_decided_nothing_since_the_call(
     nodes: Nodes,
 ) -> None:
     (node,) = nodes(lambda reply, _: reply.hang())
@@ -112,18 +118,23 @@ def test_flood_starts_an_outage_once_the_cluster_has_decided_nothing_for_a_timeo
     asyncio.run(run())
 
 
-def test_identifier_is_flooded_only_under_the_type_of_the_flood(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (node,) = nodes(lambda reply, _: reply.hang())
+def test_flood_does_not_delay_its_identifiers_calls_of_another_type(nodes: Nodes) -> None:
+    (node,) = nodes(
+        lambda reply, request: (
+            reply.hang() if b"login" in request.body else reply.json(200, RESPONSE)
+        )
+    )
 
     async def run() -> None:
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
-            types = ["login"] * 5 + ["api"]
-            calls = asyncio.gather(*[client.check("alice", one, limits=LIMITS) for one in types])
+            calls = [client.check_all([Check("alice", "login", limits=LIMITS)]) for _ in range(20)]
+            flood = [asyncio.create_task(call) for call in calls]
             await asyncio.sleep(0)
-            advance_clock(monkeypatch, 59.5)
-            assert [one.allowed for one in await calls] == [True] * 4 + [False, True]
+            # The first calls of the flood occupy the ordinary lane.
+            for call in flood[:4]:
+                call.cancel()
+            assert (await client.check_all([Check("alice", "api", limits=LIMITS)])).counted
+            assert not any(call.done() for call in flood[4:])
 
     asyncio.run(run())
 

@@ -20,7 +20,7 @@ use crate::fallback::{Fallback, FallbackLimiter};
 use crate::lock;
 use crate::orphan::{self, Orphan};
 use crate::outage::Outage;
-use crate::report::Reports;
+use crate::report::{Reports, SentCharges};
 use crate::request::{Request, json};
 use crate::response::Response;
 use crate::transport::Transport;
@@ -69,7 +69,8 @@ pub(crate) struct Session {
     runtime: runtime::Id,
     /// A task that ends only with the runtime.
     sentinel: AbortHandle,
-    http: reqwest::Client,
+    /// The pool of connections, and when it was created.
+    http: Mutex<(reqwest::Client, Instant)>,
     /// Each kind has its own slots, so that a flood delays no other calls.
     singles: Mutex<HashMap<SingleKind, Arc<Semaphore>>>,
     /// One queue for each [`Kind`] and [`Lane`].
@@ -109,7 +110,7 @@ impl Calls {
         }
         let session = Arc::new(Session {
             runtime,
-            http: (self.new_http)()?,
+            http: Mutex::new(((self.new_http)()?, Instant::now())),
             sentinel: tokio::spawn(std::future::pending::<()>()).abort_handle(),
             singles: Mutex::default(),
             queues: Default::default(),
@@ -121,7 +122,11 @@ impl Calls {
     /// Returns a transport with the current token, for a call that is retried for up to `duration`.
     fn transport(&self, session: &Session, duration: Duration) -> Transport {
         let token = lock(&self.token).clone();
-        Transport { http: session.http.clone(), token, key_ttl: duration + self.key_margin }
+        Transport {
+            http: lock(&session.http).0.clone(),
+            token,
+            key_ttl: duration + self.key_margin,
+        }
     }
 
     /// Sends a request without batching: with failover across all nodes, or exactly once to `node` if given.
@@ -190,10 +195,15 @@ impl Calls {
         let _pending = (kind == Kind::Reservations).then(|| self.deliveries.subscribe());
         let request = self.api.batch(kind, &items);
         let transport = self.transport(session, self.timeout);
-        let resend = |end| self.resend(self.transport(session, RESEND_TIME), &request, end);
+        let resent = self.transport(session, RESEND_TIME);
         let response = match kind {
-            Kind::BackgroundEntries => resend(Some(batch.deadline)).await,
-            Kind::Reports => resend(None).await,
+            Kind::BackgroundEntries => {
+                self.resend(resent, &request, Some(batch.deadline), &mut false).await
+            }
+            Kind::Reports => {
+                let mut sent = SentCharges { items: &items, is_in_doubt: false };
+                self.resend(resent, &request, None, &mut sent.is_in_doubt).await
+            }
             _ => self.send(&transport, &request, batch.deadline).await,
         };
         // A caller that receives the key in its error may repeat it to get the reservation.
@@ -229,17 +239,23 @@ impl Calls {
 
     /// Sends a request until it gets a response, or until `end`. Each round has the usual timeout, so that a connection
     /// that hangs is replaced. Without an `end`, the [`RESEND_TIME`] begins with the first round that may have been
-    /// applied, because only then can the idempotency key expire.
+    /// applied, because only then can the idempotency key expire. `is_in_doubt` then tells at any time whether the
+    /// request may have been applied without a response.
     pub(crate) async fn resend(
         &self,
         mut transport: Transport,
         request: &Request,
         mut end: Option<Instant>,
+        is_in_doubt: &mut bool,
     ) -> Result<Response> {
         loop {
             let until = end.unwrap_or(Instant::now() + RESEND_TIME);
             let deadline = until.min(Instant::now() + self.timeout);
-            match self.nodes.send(&transport, request, deadline).await {
+            transport.http = lock(&self.session()?.http).0.clone();
+            *is_in_doubt = true;
+            let response = self.send_now(&transport, request, deadline).await;
+            *is_in_doubt = response.as_ref().is_err_and(|it| end.is_some() || it.may_be_applied());
+            match response {
                 Err(error) if end.is_none() && error.is_outage() && !error.may_be_applied() => {
                     // The token may be replaced during a long outage.
                     transport.token.clone_from(&lock(&self.token));
@@ -263,16 +279,31 @@ impl Calls {
         if left < LEFT_MIN.min(self.timeout / 5) {
             return Err(Error::unsent());
         }
-        if !request.asks_for_decision {
-            return self.nodes.send(transport, request, deadline).await;
+        let response = self.send_now(transport, request, deadline).await;
+        if request.asks_for_decision {
+            let made_at = deadline - self.timeout;
+            lock(&self.outage).record(response.as_ref().err(), made_at, Instant::now());
         }
-        lock(&self.outage).begin_request(Instant::now());
+        response
+    }
+
+    /// Sends a request with failover. A timeout replaces the pools that are older than the request, because a firewall
+    /// may have dropped all their idle connections.
+    async fn send_now(
+        &self,
+        transport: &Transport,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Response> {
+        let sent_at = Instant::now();
         let response = self.nodes.send(transport, request, deadline).await;
-        // A flood, or a request that has spent most of its time in a queue, can also fail in a healthy cluster.
-        let is_conclusive = left >= self.timeout / 2 && request.lane < Lane::SomeIdentifiers;
-        let mut outage = lock(&self.outage);
-        if response.is_ok() || is_conclusive || outage.is_silent(self.timeout, Instant::now()) {
-            outage.record(response.as_ref().err(), Instant::now());
+        if response.is_err() && Instant::now() >= deadline {
+            for session in lock(&self.sessions).iter() {
+                let mut http = lock(&session.http);
+                if http.1 <= sent_at {
+                    *http = ((self.new_http)()?, Instant::now());
+                }
+            }
         }
         response
     }

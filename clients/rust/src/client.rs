@@ -6,6 +6,7 @@ use std::{fmt, slice};
 
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -28,6 +29,7 @@ use crate::orphan::has_expired;
 use crate::request::{Request, json};
 use crate::reservation::{Location, Reservation, Reserved};
 use crate::response::Response;
+use crate::settlement::report;
 use crate::stream::Stream;
 use crate::{lock, outside};
 
@@ -278,21 +280,17 @@ impl Client {
             Err(error) if error.code() == Some("cost_exceeds_limit") => deny(error),
             Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
             Err(error) if error.is_outage() || is_lost(&error) => {
-                // The cluster may have billed a check. It bills a reservation whose response was lost only on expiry.
-                let on_expiry = group.expiry.map(|(_, on_expiry)| on_expiry);
-                let is_charged = on_expiry == Some(OnExpiry::Charge);
-                let bill_after = error.released().filter(|_| is_charged).cloned();
-                let is_unbilled = on_expiry == Some(OnExpiry::Release)
-                    || bill_after.is_some()
-                    || !error.may_be_applied();
-                let is_excess = waiting.lane >= Lane::SomeIdentifiers
-                    && error.status().is_none()
-                    && lock(&self.calls.outage).current_error(Instant::now()).is_none();
-                let (decision, key) = local.decide(group, error, is_excess)?;
-                let billed = if is_unbilled && decision.allowed { group.checks } else { &[] };
+                // The cluster may bill a check, or a reservation that is charged on expiry. Its usage is then only
+                // logged, as a closed channel says, unless it has left an orphan that is released.
+                let is_charged = group.expiry.is_none_or(|(_, action)| action == OnExpiry::Charge);
+                let unknown = error.may_be_applied().then(|| watch::channel(false).1);
+                let bill_after = error.released().cloned().or(unknown).filter(|_| is_charged);
+                let (decision, key) = local.decide(group, error)?;
+                let billed = if decision.allowed { group.checks } else { &[] };
                 let bills = billed.iter().filter_map(|check| local.find_bill(check));
                 let Some(key) = key else {
-                    bills.for_each(|(usage, _)| usage.report(&self.calls, &Handle::current()));
+                    let usage = bills.map(|(usage, _)| usage).collect();
+                    report(&self.calls, &Handle::current(), usage, bill_after);
                     return Ok(Reserved { decision, reservation: None });
                 };
                 let names = local.list_reserved_names(group.checks);

@@ -88,7 +88,7 @@ pub(crate) async fn renew_or_readmit(
     calls: &Calls,
     location: &Location,
 ) -> Result<Duration, ReservationError> {
-    // SINCE_0_4: once every cluster has `/confirm`, that request suffices.
+    // Unlike `/confirm`, a renewal succeeds even if the cluster's disks are almost full.
     match renewal::extend(calls, location, None).await {
         Err(error) if error.code() == Some("reservation_expired") => {}
         renewed => return Ok(renewed?),
@@ -99,6 +99,7 @@ pub(crate) async fn renew_or_readmit(
     };
     let now_ms = calls.local.now_ms();
     let denial = denial.or_else(|error| match error.code() {
+        // SINCE_0_4: an older cluster has no `/confirm`.
         Some("not_found" | NOT_YET_SUPPORTED) => Ok(Decision::deny(now_ms)),
         Some("cost_exceeds_limit" | "unknown_limit") => {
             calls.local.warn_of_cost(&[], &error);

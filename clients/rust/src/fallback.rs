@@ -171,14 +171,10 @@ impl FallbackLimiter {
     }
 
     /// Decides a group that got `error` instead of a decision. Also returns the key of the reservation, if one is made.
-    ///
-    /// `is_excess` means that a flood has overflowed its own queue. The cluster gives it its limit, so
-    /// [`Fallback::Local`] must not add another.
     pub(crate) fn decide(
         &self,
         group: &Group<'_>,
         error: Error,
-        is_excess: bool,
     ) -> Result<(Decision, Option<String>)> {
         let memory = lock(&self.memory);
         let now_ms = self.now_ms();
@@ -195,9 +191,7 @@ impl FallbackLimiter {
             Fallback::Fail => return Err(error),
             _ if unknown.is_some() => deny(),
             Fallback::Allow => checks.iter().map(|one| Decision::allow(one.1, now_ms)).collect(),
-            Fallback::Local
-                if !is_excess && checks.iter().all(|(_, limits)| !limits.is_empty()) =>
-            {
+            Fallback::Local if checks.iter().all(|(_, limits)| !limits.is_empty()) => {
                 let reservation = id.as_deref().zip(group.expiry.map(|(ttl_ms, _)| ttl_ms));
                 self.counts().decide(&checks, reservation, now_ms)
             }

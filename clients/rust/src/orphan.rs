@@ -101,7 +101,7 @@ pub(crate) async fn release(
     let Ok(_permit) = calls.resent_orphans.try_acquire() else { return };
     let end = deadline + calls.key_margin.saturating_sub(KEY_SLACK);
     sleep(RESEND_PAUSE).await;
-    let response = calls.resend(transport, &request, Some(end)).await;
+    let response = calls.resend(transport, &request, Some(end), &mut false).await;
     let outcomes =
         response.and_then(|it| batch::split(&calls, Kind::Reservations, &it, orphans.len()));
     for (orphan, outcome) in orphans.into_iter().zip(outcomes.unwrap_or_default()) {

@@ -16,8 +16,8 @@ pub(crate) struct Outage {
     known: Option<(Error, Instant)>,
     /// While a probe is in flight, this is its deadline. A flag would stay set if its runtime stopped.
     next_probe_at: Option<Instant>,
-    /// When the first request since the last decision was sent.
-    waiting_since: Option<Instant>,
+    /// When the last decision arrived.
+    decided_at: Option<Instant>,
 }
 
 impl Outage {
@@ -25,23 +25,17 @@ impl Outage {
         self.known.as_ref().filter(|(_, until)| now < *until).map(|(error, _)| error)
     }
 
-    pub(crate) fn begin_request(&mut self, now: Instant) {
-        self.waiting_since.get_or_insert(now);
-    }
-
-    /// Returns true if the cluster has been asked for a whole `timeout`, and has decided nothing.
-    pub(crate) fn is_silent(&self, timeout: Duration, now: Instant) -> bool {
-        self.waiting_since.is_some_and(|since| now >= since + timeout)
-    }
-
-    /// Records the result of a request for decisions. A full storage quota is not recorded as an outage, because other
-    /// limiters may still work. Neither is a usage error, because a fallback must not hide it.
-    pub(crate) fn record(&mut self, error: Option<&Error>, now: Instant) {
+    /// Records the result of a call for decisions that was made at `made_at`. A failure starts an outage, unless the
+    /// cluster has decided something since then. A full storage quota is not an outage, because other limiters may
+    /// still work. Neither is a usage error, because a fallback must not hide it.
+    pub(crate) fn record(&mut self, error: Option<&Error>, made_at: Instant, now: Instant) {
+        if error.is_none() {
+            self.decided_at = Some(now);
+        } else if self.decided_at > Some(made_at) {
+            return;
+        }
         let error = error.filter(|error| error.is_outage() && !error.is_quota());
         self.known = error.map(|error| (error.clone(), now + OUTAGE_TTL));
-        if error.is_none() {
-            self.waiting_since = None;
-        }
     }
 
     /// Starts a probe if one is due, and returns true in that case. The outage is then assumed to last at least until

@@ -121,7 +121,7 @@ fn describe_parts(parts: &[Cost]) -> String {
     parts.iter().cloned().reduce(Cost::merge).map_or("nothing".to_owned(), |cost| cost.describe())
 }
 
-/// Usage whose orphan the cluster may bill. Dropping it writes it to the application's log, which also happens if the
+/// Usage that the cluster may bill by itself. Dropping it writes it to the application's log, which also happens if the
 /// runtime shuts down.
 pub(crate) struct UsageInDoubt(pub(crate) Vec<Usage>);
 
@@ -130,12 +130,31 @@ impl Drop for UsageInDoubt {
         for usage in &mut self.0 {
             if usage.cost.amounts().any(|amount| *amount > 0) {
                 let charge = usage.to_charge();
-                let line = json!({"unreported": charge, "mayBeBilled": true});
-                log::error!(target: SETTLEMENT_TARGET, "{line}");
+                log_doubt(charge.clone());
                 log::error!(target: USAGE_TARGET, "{charge}");
             }
         }
     }
+}
+
+/// The JSON of a batch of charges. Dropping it logs if they may be billed, which also happens if the runtime shuts down.
+pub(crate) struct SentCharges<'a> {
+    pub(crate) items: &'a [Vec<u8>],
+    pub(crate) is_in_doubt: bool,
+}
+
+impl Drop for SentCharges<'_> {
+    fn drop(&mut self) {
+        if self.is_in_doubt {
+            self.items.iter().flat_map(|item| serde_json::from_slice(item)).for_each(log_doubt);
+        }
+    }
+}
+
+fn log_doubt(charge: Value) {
+    let line =
+        json!({"unreported": charge, "mayBeBilled": true, "reason": "may be billed already"});
+    log::error!(target: SETTLEMENT_TARGET, "{line}");
 }
 
 /// Owns a key of [`Reports::open`], so that the sum is logged if the runtime shuts down.

@@ -312,8 +312,13 @@ impl Drop for Settlement {
     }
 }
 
-/// Reports the usage of a local reservation: at once, or `after` its orphan is released. Otherwise logs it.
-fn report(calls: &Arc<Calls>, runtime: &Handle, usage: Vec<Usage>, after: Option<Released>) {
+/// Reports the usage that the fallback has allowed: at once, or `after` its orphan is released. Otherwise logs it.
+pub(crate) fn report(
+    calls: &Arc<Calls>,
+    runtime: &Handle,
+    usage: Vec<Usage>,
+    after: Option<Released>,
+) {
     let Some(mut released) = after else {
         usage.into_iter().for_each(|one| one.report(calls, runtime));
         return;

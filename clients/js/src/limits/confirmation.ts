@@ -24,7 +24,7 @@ export async function confirm(route: BindingRoute, fallback: Fallback, id: strin
 
 /** Renews a reservation, or has an expired one decided again. */
 export async function renewOrReadmit(route: BindingRoute, id: string, signal?: AbortSignal): Promise<Lifetime> {
-  // SINCE_0_4: once every cluster has `/confirm`, that request suffices.
+  // Unlike `/confirm`, a renewal succeeds even if the cluster's disks are almost full.
   try {
     return await extend(route, id, {}, signal);
   } catch (error) {
@@ -39,6 +39,7 @@ export async function renewOrReadmit(route: BindingRoute, id: string, signal?: A
   } catch (error) {
     // No fallback applies to a full quota, because the hold is known to have ended.
     if (isUndecided(error) && error.status === 507) throw explainFailure(id, error);
+    // SINCE_0_4: an older cluster has no `/confirm`.
     if (!hasCode(error, "not_found") && !hasCode(error, "not_yet_supported")) throw error;
     throw new ReservationError(id, "denied", "it has expired, and the cluster awaits an upgrade", denyForNow());
   }

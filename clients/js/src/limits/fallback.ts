@@ -34,10 +34,8 @@ interface DecideOptions {
   ttlMs?: number | undefined;
   /** Whether the cluster may bill the request although no decision arrived. */
   mayBeBilled?: boolean | undefined;
-  /** A request that may be billed is reported only once its orphan is released, and is otherwise logged. */
+  /** The usage of a request that may be billed is logged, unless it has left an orphan that is released. */
   released?: OrphanOutcome | undefined;
-  /** Whether a flood has overflowed its own queue. The cluster gives it its limit, so `local` must not add another. */
-  isExcess?: boolean;
   ctx?: WaitUntil | undefined;
 }
 
@@ -91,7 +89,7 @@ export class Fallback {
    * @param error The reason why the cluster returned no decision.
    */
   decide(checks: readonly Check[], error: unknown, options: DecideOptions): Decision {
-    const { listsResults, ttlMs, mayBeBilled, released, isExcess, ctx } = options;
+    const { listsResults, ttlMs, mayBeBilled, released, ctx } = options;
     this.failures.recordFailure(error);
     const nowMs = Date.now();
     const mode = this.#settings?.fallback ?? "local";
@@ -108,9 +106,7 @@ export class Fallback {
     }
     const isHopeless = checks.some((check, index) => this.#isHopeless(check, known[index], defined[index]));
     if (isHopeless && (isInvalid || mode !== "allow")) return { result: uncountedDenial("outage") };
-    if (mode === "deny" || isInvalid || (mode === "local" && (isExcess || unknown !== undefined))) {
-      return { result: denyForNow() };
-    }
+    if (mode === "deny" || isInvalid || unknown !== undefined) return { result: denyForNow() };
     const limited = checks.map((check, index) => {
       const consulted = mode === "allow" ? [] : selectConsulted(known[index]!, check.cost);
       return { check, limits: consulted.filter(({ soft }) => !soft) };
@@ -122,7 +118,7 @@ export class Fallback {
     const results = byLimit.map((limits) => (limits.length === 0 ? unenforced : combineLimitResults(limits)));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
-    const report = (actual?: Cost, hasFailed = false, isInDoubt = false) => {
+    const report = (actual?: Cost, hasFailed = false, isInDoubt = mayBeBilled) => {
       for (const [index, check] of checks.entries()) {
         const metered = defined[index]?.filter((limit) => limit.metered);
         if (metered?.length === 0) continue;
@@ -136,11 +132,11 @@ export class Fallback {
     };
     const result = { ...summary, ...details, counted: false };
     if (!result.allowed) return { result: toOutageDenial(result, nowMs) };
-    if (ttlMs === undefined && !mayBeBilled) report();
+    if (ttlMs === undefined) report();
     const settle: LocalHold["settle"] = (cost, atMs, hasFailed) => {
       const omission = validateCommit(cost, checks, defined);
       hold.settle(cost, atMs, hasFailed);
-      if (mayBeBilled) released?.listen((isReleased) => report(cost, hasFailed, !isReleased));
+      if (mayBeBilled && released) released.listen((isReleased) => report(cost, hasFailed, !isReleased));
       else report(cost, hasFailed);
       return omission;
     };

@@ -34,8 +34,6 @@ export class PendingDecision implements BatchItem {
   released: OrphanOutcome | undefined;
   /** The backlog that counts the call, until it has ended. */
   backlog: Backlog | undefined;
-  /** The limiter that queues the call, if one of the call's identifiers is flooded. */
-  flooded: Limiter | undefined;
 
   constructor(
     private readonly fallback: Fallback,
@@ -70,8 +68,7 @@ export class PendingDecision implements BatchItem {
     const { ttlMs, onExpiry } = this.body;
     // A reservation whose response was lost cannot be committed, so the cluster bills it only on expiry.
     const mayBeBilled = (isOrphaned || request?.mayBeApplied) && (ttlMs === undefined || onExpiry === "charge");
-    const isExcess = isUndecided(error) && !error.remote && this.flooded?.isInOutage() === false;
-    const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, released: this.released, isExcess, ctx };
+    const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, released: this.released, ctx };
     const { result, hold } = this.fallback.decide(this.checks, error, options);
     this.resolve(result, hold);
   }
@@ -95,8 +92,8 @@ export class Limiter {
   /** The current outage and the error that caused it. Undefined if the last request got a decision. */
   #outage: { error: unknown; untilMs: number } | undefined;
   #nextProbeMs = 0;
-  /** When the first request since the last decision was made. */
-  #waitingSinceMs = Infinity;
+  /** When the last decision arrived. */
+  #decidedMs = -Infinity;
 
   constructor(readonly route: BindingRoute) {
     this.fallback = new Fallback(route);
@@ -119,7 +116,6 @@ export class Limiter {
     // In a Worker, calls never wait for each other, and may be dropped without a result.
     if (!IS_WORKERS) pending.backlog = isAtomic || idempotencyKey !== undefined ? this.#unbatched : this.#batched;
     const lane = pending.backlog?.add(checks) ?? LANES.ordinary;
-    if (lane >= LANES.someIdentifiers) pending.flooded = this;
     if (isAtomic) void this.#sendAtomic(pending, lane);
     else (body.ttlMs === undefined ? this.#checks : this.#reservations)[lane]!.add(pending, idempotencyKey);
   }
@@ -147,12 +143,13 @@ export class Limiter {
   readonly #exchange = async (
     send: () => Promise<WireResponse>,
     batch: readonly PendingDecision[],
-    request: WireRequest,
+    _request: WireRequest,
+    deadlineMs = performance.now() + this.route.cluster.settings.timeoutMs,
   ) => {
     // An outage may have started while the batch was queued. In a Worker, batches never wait, and this batch is the
     // probe.
-    if (this.isInOutage() && !IS_WORKERS) throw this.#outage?.error;
-    const reply = await this.#observe(request, send());
+    if (this.#isInOutage() && !IS_WORKERS) throw this.#outage?.error;
+    const reply = await this.#observe(send(), deadlineMs);
     this.fallback.cachePolicies(reply, () =>
       batch.flatMap(({ checks }, index) => ("allowed" in Object(batchItem(reply, index).body) ? checks : [])),
     );
@@ -164,7 +161,7 @@ export class Limiter {
     if (deadlineMs === undefined) return this.#exchange(send, batch, request);
     let isDecided = false;
     try {
-      const reply = await this.#exchange(send, batch, request);
+      const reply = await this.#exchange(send, batch, request, deadlineMs);
       isDecided = !isTemporary(reply.status, Object(reply.body).code);
       for (const [index, call] of batch.entries()) {
         const result = batchItem(reply, index);
@@ -177,17 +174,16 @@ export class Limiter {
     }
   };
 
-  /** Awaits a response, and records whether the request starts or ends an outage. */
-  async #observe(request: WireRequest, response: Promise<WireResponse>): Promise<Reply> {
-    this.#waitingSinceMs = Math.min(this.#waitingSinceMs, performance.now());
+  /** Awaits a response. A failure starts an outage, unless the cluster has decided something since the call was made. */
+  async #observe(response: Promise<WireResponse>, deadlineMs: number): Promise<Reply> {
     try {
       const reply = parseReply(await response);
       this.#outage = undefined;
-      this.#waitingSinceMs = Infinity;
+      this.#decidedMs = performance.now();
       return reply;
     } catch (error) {
-      const isSilent = performance.now() >= this.#waitingSinceMs + this.route.cluster.settings.timeoutMs;
-      if (((request.isLate || request.isFlood) && !isSilent) || hasCode(error, "too_many_calls")) throw error;
+      const hasDecidedSince = this.#decidedMs + this.route.cluster.settings.timeoutMs > deadlineMs;
+      if (hasDecidedSince || hasCode(error, "too_many_calls")) throw error;
       // An exceeded storage quota is reported immediately, and other checks may still succeed.
       const isOutage = isUndecided(error) && error.status !== 507;
       this.#outage = isOutage ? { error, untilMs: performance.now() + OUTAGE_MS } : undefined;
@@ -196,13 +192,13 @@ export class Limiter {
     }
   }
 
-  isInOutage(): boolean {
+  #isInOutage(): boolean {
     return this.#outage !== undefined && performance.now() < this.#outage.untilMs;
   }
 
   /** Returns true if the check should go directly to the fallback. Starts a probe if one is due. */
   #shouldBypassCluster({ type, identifier }: Check, ctx: WaitUntil | undefined): boolean {
-    if (!this.isInOutage()) return false;
+    if (!this.#isInOutage()) return false;
     const nowMs = performance.now();
     if (nowMs < this.#nextProbeMs) return true;
     // Use timestamps rather than a flag, because a Worker may drop the probe without a result.
@@ -215,7 +211,7 @@ export class Limiter {
       this.#nextProbeMs = performance.now() + PROBE_PAUSE_MS;
     };
     const probe = this.route.buildBatch("checks", JSON.stringify({ type, identifier, ...PROBE }));
-    const probed = this.#observe(probe, this.route.cluster.sendNow(probe, deadlineMs)).then(pause, pause);
+    const probed = this.#observe(this.route.cluster.sendNow(probe, deadlineMs), deadlineMs).then(pause, pause);
     ctx?.waitUntil(probed);
     return true;
   }

@@ -28,10 +28,12 @@ export class UsageReports {
   /** When `#request` was created, on the `performance.now()` clock. */
   #createdMs = 0;
   #isSending = false;
+  #isInFlight = false;
 
   constructor(private readonly route: BindingRoute) {
     this.outbox = new Outbox(route.cluster.settings.timeoutMs, (_, error) => {
-      abandon([...this.#batch.splice(0), ...this.#sums.values()], error);
+      abandon(this.#batch.splice(0), error, this.#request?.mayBeApplied || this.#isInFlight);
+      abandon([...this.#sums.values()], error);
       this.#sums.clear();
     });
   }
@@ -39,11 +41,7 @@ export class UsageReports {
   add({ type, identifier }: Check, cost: Cost, timeMs: number, ctx: WaitUntil | undefined, isInDoubt = false): void {
     if (listAmounts(cost).every((amount) => amount === 0)) return;
     const charge = { type, identifier, cost, time: timeMs };
-    if (isInDoubt) {
-      console.error(`tallykeep: gave up a charge, which may be billed already: ${JSON.stringify(charge)}`);
-      console.log(JSON.stringify(charge));
-      return;
-    }
+    if (isInDoubt) return abandon([charge], undefined, true);
     if (!IS_WORKERS) return this.#sum(charge);
     if (ctx === undefined) return abandon([charge], "a Worker reports usage only if the check has a ctx");
     // In a Worker, one request must not depend on the timers of another.
@@ -80,7 +78,9 @@ export class UsageReports {
         // A flush may have abandoned the batch meanwhile.
         if (this.#batch.length === 0) continue;
         const deadlineMs = Math.min(performance.now() + this.outbox.timeoutMs, endMs);
-        const reply = parseReply(await this.route.cluster.sendNow(this.#request, deadlineMs));
+        this.#isInFlight = true;
+        const sent = this.route.cluster.sendNow(this.#request, deadlineMs);
+        const reply = parseReply(await sent.finally(() => (this.#isInFlight = false)));
         if (reply.status !== 200) throw replyError("charge", reply);
         this.outbox.acknowledgedMs = performance.now();
         this.#batch.splice(0).forEach((charge, index) => {
@@ -89,7 +89,7 @@ export class UsageReports {
         });
       } catch (error) {
         if (isUndecided(error) && (!this.#request.mayBeApplied || performance.now() < endMs)) return false;
-        abandon(this.#batch.splice(0), error);
+        abandon(this.#batch.splice(0), error, this.#request.mayBeApplied);
       }
     }
     this.outbox.delete(this);
@@ -109,9 +109,10 @@ export class UsageReports {
 }
 
 /** Writes each charge to the console, as a line that `POST /charge` accepts. */
-function abandon(charges: Charge[], error: unknown): void {
+function abandon(charges: Charge[], error: unknown, isInDoubt = false): void {
   for (const charge of charges) {
-    failures.recordFailure(error);
+    if (isInDoubt) console.error(`tallykeep: gave up a charge, which may be billed already: ${JSON.stringify(charge)}`);
+    else failures.recordFailure(error);
     console.log(JSON.stringify(charge));
   }
 }

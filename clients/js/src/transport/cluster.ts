@@ -123,7 +123,6 @@ export class Cluster {
     const { timeoutMs } = this.settings;
     const leftMs = deadlineMs - performance.now();
     if (leftMs < Math.min(LEFT_MS_MIN, timeoutMs / 5)) return Promise.reject(tooManyCalls());
-    request.isLate = leftMs < timeoutMs / 2;
     return new Promise((settle, reject) => {
       const resolve = (response: WireResponse, node: Node) => {
         this.#learnMembers(node, response);

@@ -222,9 +222,9 @@ export class Call {
     const errors = (present.length > 0 ? present : this.#candidates).map(({ error }) => error);
     const error = errors.find((one) => one?.retryable === false) ?? errors.findLast((one) => one !== undefined);
     for (const { node, attempt } of this.#candidates) {
-      if (attempt && !this.#request.isLate) node.avoidUntilMs = nowMs + AVOID_MS;
+      if (attempt) node.avoidUntilMs = nowMs + AVOID_MS;
     }
-    this.#cleanUp();
+    this.#cleanUp(true);
     this.#options.reject(error ?? timeoutError(this.#candidates.find((one) => one.error?.retryable === false)?.error));
   }
 
@@ -233,11 +233,11 @@ export class Call {
     this.#options.reject(this.#request.signal?.reason);
   };
 
-  #cleanUp(): void {
+  #cleanUp(isTimeout = false): void {
     this.#cancelTimer?.();
     this.#request.signal?.removeEventListener("abort", this.#abort);
     for (const candidate of this.#candidates) {
-      candidate.attempt?.cancel();
+      candidate.attempt?.cancel(isTimeout);
       this.#endAttempt(candidate);
     }
   }

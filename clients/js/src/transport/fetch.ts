@@ -4,7 +4,7 @@
 
 import type { Settings } from "../options.js";
 import { readBounded } from "../util/bytes.js";
-import { RESPONSE_BYTES_MAX, type WireResponse, type Transport, type WireRequest } from "./transport.js";
+import { RESPONSE_BYTES_MAX, TIMEOUT, type WireResponse, type Transport, type WireRequest } from "./transport.js";
 
 /** How Node.js, Bun and Deno report that no connection was established. Other platforms hide the cause. */
 const NOT_CONNECTED = /ECONNREFUSED|ConnectionRefused|ENOTFOUND|EAI_AGAIN|CONNECT_TIMEOUT|client error \(Connect\)/;
@@ -29,7 +29,8 @@ export function connect(endpoint: string, { fetch: send }: Settings): Transport 
     const result = exchange(endpoint, request, controller, send ?? fetch);
     let failure = "";
     result.catch((error) => (failure = `${(error?.cause ?? error)?.code ?? error?.cause ?? error}`));
-    return { result, cancel: () => controller.abort(), isUnsent: () => NOT_CONNECTED.test(failure) };
+    const cancel = (isTimeout: boolean) => controller.abort(isTimeout ? TIMEOUT : undefined);
+    return { result, cancel, isUnsent: () => NOT_CONNECTED.test(failure) };
   };
 }
 

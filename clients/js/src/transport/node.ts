@@ -10,7 +10,7 @@ import buildConnector from "undici/lib/core/connect.js";
 import Pool from "undici/lib/dispatcher/pool.js";
 
 import type { Settings } from "../options.js";
-import { RESPONSE_BYTES_MAX, type WireResponse, type Transport } from "./transport.js";
+import { RESPONSE_BYTES_MAX, TIMEOUT, type WireResponse, type Transport } from "./transport.js";
 
 const OPTIONS = {
   // A node closes idle connections after 75 s, and most proxies after 60 s. Idle connections do not keep the process
@@ -37,7 +37,9 @@ export function createFetch(ca: string): typeof fetch {
     const options = { agent, method, headers: { ...(headers as object), "accept-encoding": "identity" } };
     const sent = request(String(url), { ...options, signal: signal! }).end(body);
     // An error after the response has begun also fails its stream.
-    sent.on("error", () => {});
+    sent.on("error", () => {
+      if (signal?.reason === TIMEOUT) for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
+    });
     const [response] = await once(sent, "response");
     const init = { status: response.statusCode, statusText: response.statusMessage, headers: response.headers };
     return new Response(Readable.toWeb(response) as ReadableStream, init);
@@ -51,16 +53,16 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
   const open = buildConnector({ secureContext: createSecureContext({ ca }) });
   const connecting = new Set<ReturnType<typeof open>>();
   const awaited = new Set<Promise<WireResponse>>();
-  const pool = new Pool(origin, {
-    ...OPTIONS,
-    connect(options, callback) {
-      const socket = open(options, (...outcome) => {
-        connecting.delete(socket);
-        callback(...outcome);
-      });
-      connecting.add(socket);
-    },
-  });
+  const connectSocket = (...[options, callback]: Parameters<typeof open>) => {
+    const socket = open(options, (...outcome) => {
+      connecting.delete(socket);
+      callback(...outcome);
+    });
+    connecting.add(socket);
+  };
+  const createPool = () =>
+    new Pool(origin, { ...OPTIONS, connect: connectSocket }).on("connect", () => setImmediate(dispatchWaiting));
+  let pool = createPool();
   const spareMax = origin.startsWith("https:") ? HANDSHAKES_MAX : Infinity;
   /** The functions that dispatch the awaited attempts that the pool does not have yet. */
   const waiting = new Set<() => void>();
@@ -72,13 +74,14 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
       dispatch();
     }
   };
-  pool.on("connect", () => setImmediate(dispatchWaiting));
   return ({ method, path, headers, body = null, isInBurst }) => {
     let isCancelled = false;
     let abort: (() => void) | undefined;
     let send: () => void;
     let advancedAtMs: number | undefined;
+    let usedPool: Pool | undefined;
     const dispatch = () => {
+      usedPool = pool;
       advancedAtMs = respondedAtMs;
       send();
     };
@@ -125,9 +128,14 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
     else dispatch();
     dispatchWaiting();
     result.then(end, end);
-    const cancel = () => {
+    const cancel = (isTimeout: boolean) => {
       isCancelled = true;
       abort?.();
+      if (isTimeout && usedPool === pool) {
+        // undici cannot close only the idle connections. A closed pool still completes its requests.
+        pool.close(() => {});
+        pool = createPool();
+      }
       end();
     };
     return { result, cancel, isUnsent: () => abort === undefined, advancedAtMs: () => advancedAtMs ?? respondedAtMs };

@@ -2,6 +2,8 @@
 
 /** Maximum size of a buffered response. A query page contains up to 16 MiB of entries. */
 export const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
+/** The reason with which a `fetch` is aborted at its deadline. */
+export const TIMEOUT = new Error("the call has timed out");
 
 /** A request that can be sent any number of times. */
 export interface WireRequest {
@@ -19,9 +21,7 @@ export interface WireRequest {
   readonly signal?: AbortSignal | undefined;
   /** Set once any attempt has ended without showing whether the cluster has applied the request. */
   mayBeApplied?: true;
-  /** Whether most of the timeout had passed before the request was sent. Its failure alone starts no outage. */
-  isLate?: boolean;
-  /** Whether this is an unbatched call of a flooded identifier. It is hedged late, and alone starts no outage. */
+  /** Whether this is an unbatched call of a flooded identifier, which is hedged late. */
   isFlood?: boolean;
   /** Whether many requests of its queue are in flight. Only such a request may have to wait for a connection. */
   isInBurst?: boolean;
@@ -43,7 +43,8 @@ export interface Attempt {
   /** Returns when the node last responded to a request ahead of this one. The hedge delay restarts then. */
   readonly advancedAtMs?: () => number;
   readonly result: Promise<WireResponse>;
-  cancel(): void;
+  /** After a timeout, the node's idle connections are closed too, because a firewall may have dropped them all. */
+  cancel(isTimeout: boolean): void;
   /** Returns true if the request has certainly not left this process, because no connection was established. */
   isUnsent(): boolean;
 }

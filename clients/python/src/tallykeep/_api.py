@@ -119,10 +119,8 @@ class Request(Generic[Result]):
     stream: bool = False
     in_doubt: bool = False
     """Whether an attempt may have been applied, although it returned no result."""
-    is_late: bool = False
-    """Whether most of the timeout had passed in a queue. Its failure alone starts no outage."""
     is_flood: bool = False
-    """Marks an unbatched call of a flood. It hedges late, and alone starts no outage."""
+    """Marks an unbatched call of a flood, which is hedged late."""
     resend_s: float = 0.0
     """How long the request may be sent again, in addition to the client's timeout."""
     wait_s: float = 0.0

@@ -28,7 +28,7 @@ async def confirm(session: Session, id: str) -> int:
 
 async def renew_or_readmit(session: Session, id: str) -> int:
     """Renews a reservation, or has an expired one decided again. Returns the milliseconds left."""
-    # SINCE_0_4: once every cluster has `/confirm`, that request suffices.
+    # Unlike `/confirm`, a renewal succeeds even if the cluster's disks are almost full.
     try:
         return await session.execute(replace(_api.renew(id), settles=False))
     except RequestError as error:
@@ -40,6 +40,7 @@ async def renew_or_readmit(session: Session, id: str) -> int:
         # No fallback applies to a full quota, because the hold is known to have ended.
         if error.status == 507:
             raise _deny_for_now(id, error) from error
+        # SINCE_0_4: an older cluster has no `/confirm`.
         if error.code in ("not_found", "not_yet_supported"):
             raise _deny_for_now(id, "it has expired, and the cluster awaits an upgrade") from error
         if error.code not in INVALID_COST_CODES:

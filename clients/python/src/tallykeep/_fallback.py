@@ -115,16 +115,12 @@ class Fallback:
         checks: Sequence[ValidCheck],
         ttl_ms: int | None,
         reason: Exception,
-        *,
-        report: bool,
         report_after: Future[None] | None = None,
-        is_excess: bool = False,
     ) -> tuple[Decision, Held | None]:
         """Decides checks atomically. ``results`` contains the decision for each. If ``ttl_ms`` is
         set and the checks are allowed, also returns the claims to pass to :meth:`settle`.
 
-        ``is_excess`` means that a flood has overflowed its own queue. The cluster gives it its
-        limit, so ``local`` must not add another.
+        With ``report_after``, the usage is billed once that is done, and logged if it is cancelled.
 
         Raises:
             RequestError: a concurrency limit was checked without a reservation.
@@ -145,7 +141,7 @@ class Fallback:
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
                 message = "a concurrency limit needs a reservation: call reserve instead of check"
                 raise RequestError(message, status=400, code="reservation_required")
-            if self._settings.fallback == "local" and None not in claims and not is_excess:
+            if self._settings.fallback == "local" and None not in claims:
                 limits, claimed = self._counts.try_count(flat, now_ms, epoch_ms)
                 rest = iter(limits)
                 decided = [[next(rest) for _ in each or ()] for each in claims]
@@ -160,7 +156,7 @@ class Fallback:
         usage: list[CountedClaim | Usage] = [
             Usage(check, _list_metered(limits or ()), now_ms + epoch_ms, report_after)
             for check, limits in zip(checks, defined, strict=True)
-            if report and (limits is None or _list_metered(limits))
+            if limits is None or _list_metered(limits)
         ]
         if ttl_ms is not None:
             return decision, _build_held([*claimed, *usage], checks, defined, ttl_ms)

@@ -22,6 +22,7 @@ from urllib.parse import urlsplit
 import httptools
 
 from ._loop import SteadyTask
+from ._settings import Settings
 from .errors import NoResponseError, ProtocolError, TallykeepError
 
 # Import now what the first call would import. If one thread forks while another is importing, the
@@ -60,10 +61,11 @@ Report = Callable[["Connection", Response | TallykeepError], None]
 class Pool:
     """The connections to one node, on one event loop."""
 
-    def __init__(self, endpoint: str, ssl_context: ssl.SSLContext | None) -> None:
+    def __init__(self, endpoint: str, settings: Settings) -> None:
+        self._settings = settings
         self.endpoint = endpoint
         self.url = urlsplit(endpoint)
-        self.tls = ssl_context if self.url.scheme == "https" else None
+        self.tls = settings.ssl_context if self.url.scheme == "https" else None
         self.port = self.url.port or (443 if self.tls else 80)
         self.is_retired = False
         self.all: set[Connection] = set()
@@ -128,7 +130,8 @@ class Pool:
         with suppress(KeyError):
             while True:
                 connection, since_s = self.idle.popitem()
-                if time.monotonic() - since_s < IDLE_S_MAX:
+                # After a timeout, a firewall may have dropped all connections that were idle.
+                if since_s > max(time.monotonic() - IDLE_S_MAX, self._settings.timed_out_s):
                     return connection
                 connection.abort()
         return None

@@ -121,7 +121,6 @@ class Nodes:
         """
         if request.failed is None:
             left_s, timeout_s = deadline_s - time.monotonic(), self._settings.timeout_s
-            request.is_late = left_s < timeout_s / 2
             if left_s < min(LEFT_S_MIN, timeout_s / 5):
                 message = "not sent: the call was queued in this process for too long"
                 raise NoResponseError(message, code="too_many_calls", retryable=True)
@@ -167,6 +166,8 @@ class Nodes:
                 start_s = max(target.not_before_s, next_s, now_s)
                 is_over = start_s >= deadline_s or (not request.settles and _all_absent(targets))
                 if now_s >= deadline_s or (is_over and not in_flight):
+                    if in_flight:
+                        self._settings.timed_out_s = now_s
                     if request.wait_s:
                         # Nothing overtakes a long poll, so the next one would go to the same node.
                         for silent in in_flight.values():
@@ -244,8 +245,7 @@ class Nodes:
         return 0
 
     def _create_node(self, endpoint: str) -> _Node:
-        tls = self._settings.ssl_context
-        return _Node(Pool(endpoint, tls), Pool(endpoint, tls))
+        return _Node(Pool(endpoint, self._settings), Pool(endpoint, self._settings))
 
     def _learn_members(self, source: _Node, members: bytes, standbys: bytes) -> None:
         """Replaces the nodes that are not configured with the members that ``source`` lists."""

@@ -160,6 +160,8 @@ class Reports:
     def _reset_state(self) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self._sums: dict[object, dict[str, Any]] = {}
+        # The sums that are being sent, and so may be billed already.
+        self._sending: list[dict[str, Any]] = []
         self._settling: dict[str, Settlement] = {}
         # The reservations of each batch that is in doubt, by the serialized request.
         self._orphans: dict[bytes, list[Orphan]] = {}
@@ -178,9 +180,7 @@ class Reports:
             charge: Json = {"type": check.type, "identifier": check.identifier, "cost": cost}
             charge |= {"time": second_ms, "estimate": estimate}
             if in_doubt:
-                line = _encode_charge(charge).decode()
-                logger.error("could not report %s (it may be billed already)", line)
-                logger.error("%s", line)
+                self._give_up(charge, "its call got no decision", in_doubt=True)
                 return
             self.loop = _loop.start()
             self.loop.call_soon_threadsafe(self._add, charge)
@@ -239,8 +239,10 @@ class Reports:
     def log_undelivered(self) -> None:
         """Logs the charges and settlements that are still queued when the program exits."""
         reason = "the program exited before the cluster responded"
+        for charge in self._sending:
+            self._give_up(charge, reason, in_doubt=True)
         for charge in list(self._sums.values()):
-            self._give_up(_encode_charge(charge), reason)
+            self._give_up(charge, reason)
         for settlement in list(self._settling.values()):
             # An attempt may be in flight.
             settlement.in_doubt = True
@@ -270,7 +272,7 @@ class Reports:
         elif len(self._sums) < SUMS_MAX:
             self._sums[key] = charge
         else:
-            self._give_up(_encode_charge(charge), "too many charges are queued")
+            self._give_up(charge, "too many charges are queued")
         if not self._is_draining:
             self._is_draining = True
             self._spawn(self._drain())
@@ -290,7 +292,7 @@ class Reports:
                     await asyncio.sleep(RESEND_PAUSE_S)
                     continue
                 while self._sums:
-                    self._give_up(_encode_charge(self._sums.popitem()[1]), error)
+                    self._give_up(self._sums.popitem()[1], error)
         self._is_draining = False
 
     async def _send(self, batch: list[dict[str, Any]]) -> None:
@@ -299,6 +301,7 @@ class Reports:
         def retry(_: Exception) -> bool:
             return request.in_doubt and not self._is_closing
 
+        self._sending = batch
         try:
             results = await resend(self._execute, request, time.monotonic(), retry)
         except (RuntimeError, TallykeepError) as error:
@@ -307,6 +310,8 @@ class Reports:
                     self._add(charge)
                 raise
             results = [error] * len(batch)
+        finally:
+            self._sending = []
         for charge, result in zip(batch, results, strict=True):
             is_misnamed = isinstance(result, RequestError) and result.code == "unknown_limit"
             if is_misnamed and (estimate := charge["estimate"]):
@@ -314,7 +319,7 @@ class Reports:
                 logger.error(message, _encode_charge(charge).decode(), estimate, result)
                 self._add(charge | {"cost": estimate, "estimate": 0})
             elif isinstance(result, Exception):
-                self._give_up(_encode_charge(charge), result)
+                self._give_up(charge, result, in_doubt=request.in_doubt or _is_in_doubt(result))
 
     async def _release_orphans(self, request: BatchRequest[Reserved], end_s: float) -> None:
         is_last = False
@@ -365,9 +370,13 @@ class Reports:
                 await asyncio.sleep(RESEND_PAUSE_S)
         self._is_settling = False
 
-    def _give_up(self, report: bytes, reason: object) -> None:
-        self._log.add(str(reason))
-        logger.error("%s", report.decode())
+    def _give_up(self, charge: Json, reason: object, *, in_doubt: bool = False) -> None:
+        line = _encode_charge(charge).decode()
+        if in_doubt:
+            logger.error("could not report %s (it may be billed already): %s", line, reason)
+        else:
+            self._log.add(str(reason))
+        logger.error("%s", line)
 
 
 _instances: WeakSet[Reports] = WeakSet()

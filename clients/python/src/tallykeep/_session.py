@@ -102,8 +102,8 @@ class Session:
         self._outage: OutageError | None = None
         self._outage_until_s = 0.0
         self._probe_after_s = 0.0
-        # When the first request since the last decision was made.
-        self._waiting_since_s = math.inf
+        # When the last decision arrived.
+        self._decided_s = -math.inf
 
     async def close(self) -> None:
         """Ends open blocks, and waits for settlements. Then fails all calls, now and later."""
@@ -152,8 +152,9 @@ class Session:
         lane = backlog.add([check])
         try:
             if key is None:
-                outcome = await state.checks[lane].add(check, len(check.json))
-                return self._to_decision(check, outcome, lane)
+                return self._to_decision(
+                    check, await state.checks[lane].add(check, len(check.json))
+                )
             request = _api.check_batch(self.fallback.cache_policies, [check], key)
             return await self._check_alone(check, request, None, lane)
         finally:
@@ -175,7 +176,7 @@ class Session:
             finally:
                 loop.direct_io.release()
         if response is not None:
-            self._waiting_since_s = math.inf
+            self._decided_s = time.monotonic()
             return self._to_decision(check, request.read(response)[0])
         if request.failed is not None:
             return _loop.run(self._check_alone(check, request, deadline_s, ORDINARY))
@@ -192,7 +193,7 @@ class Session:
             results = await self._decide(request, deadline_s, lane)
         except TallykeepError as error:
             results = [error]
-        return self._to_decision(check, results[0], lane)
+        return self._to_decision(check, results[0])
 
     async def check_atomically(
         self, atomic: Atomic, key: str | None
@@ -205,7 +206,7 @@ class Session:
             log_invalid_cost(invalid[:1], invalid[0].problem)
             return deny("rate_limited", len(checks)), None
         if self._outage is not None and (outage := await self._current_outage(state, checks[0])):
-            return self.fallback.decide(checks, atomic.ttl_ms, outage, report=True)
+            return self.fallback.decide(checks, atomic.ttl_ms, outage)
         backlog = state.batched if key is None and atomic.ttl_ms is not None else state.unbatched
         lane = backlog.add(checks)
         try:
@@ -214,7 +215,7 @@ class Session:
             request = _api.check_atomically(self.fallback.cache_policies, atomic, key)
             return await self._decide(request, None, lane), None
         except TallykeepError as error:
-            return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry, lane)
+            return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
         finally:
             backlog.remove(checks)
 
@@ -290,20 +291,20 @@ class Session:
     async def _decide(
         self, request: Request[Result], deadline_s: float | None, lane: int = ORDINARY
     ) -> Result:
-        """Like :meth:`execute`, but also notes whether the cluster has an outage."""
-        self._waiting_since_s = min(self._waiting_since_s, time.monotonic())
+        """Like :meth:`execute`, but a failure starts an outage, unless the cluster has decided
+        something since the call was made.
+        """
+        made_s = time.monotonic() if deadline_s is None else deadline_s - self.timeout_s
         try:
             response = await self._send(request, deadline_s, lane)
         except OutageError as error:
-            is_silent = time.monotonic() >= self._waiting_since_s + self.timeout_s
-            is_conclusive = is_silent or not (request.is_late or request.is_flood)
-            if is_conclusive and error.code != "too_many_calls":
+            if self._decided_s <= made_s and error.code != "too_many_calls":
                 self._outage, self._outage_until_s = copy_error(error), time.monotonic() + OUTAGE_S
                 # The checks that bypass the cluster are never sent.
                 self._outage._in_doubt = False
             error._in_doubt |= request.in_doubt
             raise
-        self._outage, self._waiting_since_s = None, math.inf
+        self._outage, self._decided_s = None, time.monotonic()
         return request.read(response)
 
     async def _reserve(
@@ -329,12 +330,10 @@ class Session:
             results[index] = _build_orphan_error(results[index], released)
         return results
 
-    def _to_decision(
-        self, check: ValidCheck, outcome: Decision | Exception, lane: int = ORDINARY
-    ) -> Decision:
+    def _to_decision(self, check: ValidCheck, outcome: Decision | Exception) -> Decision:
         if isinstance(outcome, Decision):
             return outcome
-        return self._decide_after_error(outcome, [check], None, "charge", lane)[0].results[0]
+        return self._decide_after_error(outcome, [check], None, "charge")[0].results[0]
 
     def _release_unclaimed(self, atomic: Atomic, outcome: Reserved | Exception) -> None:
         if isinstance(outcome, tuple) and outcome[1] is not None:
@@ -345,22 +344,19 @@ class Session:
             self.reports.settle(settlement, outcome)
 
     def _decide_after_error(
-        self,
-        error: Exception,
-        checks: Sequence[ValidCheck],
-        ttl_ms: int | None,
-        on_expiry: str,
-        lane: int,
+        self, error: Exception, checks: Sequence[ValidCheck], ttl_ms: int | None, on_expiry: str
     ) -> tuple[Decision, Held | None]:
         """Decides checks whose request failed. Raises programming and configuration errors."""
         if isinstance(error, OutageError):
-            is_excess = lane >= SOME_IDENTIFIERS and error.status is None and self._outage is None
-            decide = partial(self.fallback.decide, checks, ttl_ms, error, is_excess=is_excess)
-            if isinstance(error, _OrphanError) and on_expiry == "charge":
-                # Unless the orphan is released, its expiry may bill the work.
-                return decide(report=True, report_after=error.released)
-            # If the cluster has made a reservation that expires unbilled, only the report counts.
-            return decide(report=on_expiry == "release" or not error._in_doubt)
+            # The cluster may bill a check, or a reservation that is charged on expiry. Its usage is
+            # then only logged, unless it has left an orphan that is released.
+            released = None
+            if on_expiry == "charge" and isinstance(error, _OrphanError):
+                released = error.released
+            elif on_expiry == "charge" and error._in_doubt:
+                released = Future[None]()
+                released.cancel()
+            return self.fallback.decide(checks, ttl_ms, error, released)
         if isinstance(error, RequestError) and error.code in INVALID_COST_CODES:
             # The message of a 0.4 node names neither the cost nor the limit.
             costs = normalize_name(", ".join(repr(check.cost) for check in checks))

@@ -17,7 +17,7 @@ _CONNECTION_STRING = re.compile(r"tallykeep(\+https)?://(?:([^@?]+)@)?([^@?]+)(?
 
 @dataclass(slots=True, repr=False)
 class Settings:
-    """The validated arguments of a client. Only the token and the learned URLs can change."""
+    """The validated arguments of a client. Only the token and what it learns can change."""
 
     endpoints: tuple[str, ...]
     token: str | None
@@ -32,6 +32,8 @@ class Settings:
     """The learned URLs, with which a new event loop or a forked child starts."""
     standbys: Sequence[str] = ()
     """The URLs of the standbys, whether they are configured or learned."""
+    timed_out_s: float = 0.0
+    """When an attempt last timed out on any event loop, on the monotonic clock."""
 
 
 def parse_connection_string(text: str | None) -> tuple[list[str], str | None, str | None]:

@@ -19,6 +19,7 @@ pub(crate) struct ReceivedRequest {
     pub(crate) path: String,
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: String,
+    pub(crate) is_on_reused_connection: bool,
 }
 
 impl ReceivedRequest {
@@ -142,7 +143,9 @@ impl Drop for FakeNode {
 
 async fn serve(state: &State, stream: TcpStream) -> std::io::Result<()> {
     let mut stream = BufReader::new(stream);
-    while let Some(request) = read_request(&mut stream).await? {
+    let mut is_reused = false;
+    while let Some(request) = read_request(&mut stream, is_reused).await? {
+        is_reused = true;
         let request_index = {
             let mut requests = state.requests.lock().unwrap();
             requests.push(request.clone());
@@ -197,6 +200,7 @@ async fn wait_for_close(stream: &mut BufReader<TcpStream>) -> std::io::Result<()
 
 async fn read_request(
     stream: &mut BufReader<TcpStream>,
+    is_on_reused_connection: bool,
 ) -> std::io::Result<Option<ReceivedRequest>> {
     let mut line = String::new();
     if stream.read_line(&mut line).await? == 0 {
@@ -215,7 +219,7 @@ async fn read_request(
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     let body = String::from_utf8(body).unwrap();
-    Ok(Some(ReceivedRequest { method, path, headers, body }))
+    Ok(Some(ReceivedRequest { method, path, headers, body, is_on_reused_connection }))
 }
 
 /// Returns an endpoint on which nothing listens.

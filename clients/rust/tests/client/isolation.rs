@@ -43,16 +43,30 @@ async fn flood_of_atomic_checks_delays_no_other_call() {
 }
 
 #[tokio::test]
-async fn flood_that_times_out_after_a_long_wait_gets_no_extra_limit_and_starts_no_outage() {
+async fn calls_that_expire_in_the_queue_of_a_flood_use_the_fallback_and_start_no_outage() {
     let (_node, client) = start(2).await;
-    let check = Check::new("attacker", "login").limits(Limit::new(10_000, 600_000));
+    let check = Check::new("attacker", "login").limits(Limit::new(4_050, 600_000));
     let mut calls: Vec<_> = (0..4_100).map(|_| Box::pin(client.check(check.clone()))).collect();
     assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
     // Blocking the runtime keeps the calls in their queues.
-    std::thread::sleep(Duration::from_millis(1_100));
+    std::thread::sleep(Duration::from_millis(1_700));
     let decisions = join_all(calls).await;
-    assert!(decisions[4_000..].iter().all(|one| !one.as_ref().unwrap().allowed));
+    assert_eq!(decisions.iter().filter(|one| one.as_ref().unwrap().allowed).count(), 4_050);
     assert!(client.check(login("visitor")).await.unwrap().counted);
+}
+
+#[tokio::test]
+async fn timeout_starts_an_outage_unless_the_cluster_has_decided_something_since_the_call() {
+    let (node, client) = start(2).await;
+    let visit = async || client.check(login("visitor")).await.unwrap().counted;
+    let visit_meanwhile = async {
+        wait_for("the call is sent", async || node.requests().len() == 1).await;
+        visit().await
+    };
+    assert!(tokio::join!(client.check(login("attacker")), visit_meanwhile).1);
+    assert!(visit().await);
+    client.check(login("attacker")).await.unwrap();
+    assert!(!visit().await);
 }
 
 #[tokio::test]

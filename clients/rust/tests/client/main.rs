@@ -11,6 +11,7 @@ mod isolation;
 mod mistakes;
 mod nodes;
 mod orphans;
+mod outages;
 mod readme;
 mod reservations;
 mod scenarios;
