@@ -72,8 +72,9 @@ case $suite in
     npm_install clients/js
     install_python_client
     profile=${TALLYKEEP_PROFILE:-dev}
-    scripts/cargo.sh build --locked --profile "$profile" --example flood
-    RUST_SHOP=$target/${profile/#dev/debug}/examples/flood pytest_in flood "$@"
+    scripts/cargo.sh build --locked --profile "$profile" --example flood --example seller
+    examples=$target/${profile/#dev/debug}/examples
+    RUST_SHOP=$examples/flood RUST_SELLER=$examples/seller pytest_in flood "$@"
     ;;
   queues)
     need valkey-server valkey-server=9.1.0

@@ -40,8 +40,8 @@ fn readme_code_samples_match_the_example_files() {
         let file = directory.join(format!("{example}.rs"));
         assert_eq!(*code, std::fs::read_to_string(&file).unwrap(), "{}", file.display());
     }
-    // `flood` is the only example that the README does not show.
-    assert_eq!(std::fs::read_dir(directory).unwrap().count(), EXAMPLES.len() + 1);
+    // `flood` and `seller` belong to tests, so the README does not show them.
+    assert_eq!(std::fs::read_dir(directory).unwrap().count(), EXAMPLES.len() + 2);
     // `samples` finds only blocks tagged `rust`. Fail on an unexpected tag such as `rs`, which would hide a sample.
     let fences: Vec<_> =
         README.lines().filter(|line| line.starts_with("```") && line.len() > 3).collect();
