@@ -165,6 +165,7 @@ impl BillingClients {
             let mut seller = new_client();
             tasks.spawn(async move {
                 seller.cap_plans().await;
+                seller.remove_own_cap().await;
                 Vec::new()
             });
         }
@@ -278,8 +279,7 @@ impl Client {
         self.late_jobs
     }
 
-    /// Adds a cap to all plans, including the hard ones, on which it must have no effect. The first request is retried
-    /// throughout the upgrade.
+    /// Adds a cap to all plans, including the hard ones, on which it must have no effect.
     async fn cap_plans(&mut self) {
         let cap = self.rng.random_range(0..=3 * COST_MAX);
         for plan in &PLANS {
@@ -287,12 +287,24 @@ impl Client {
             if matches!(outcome, Outcome::Rejected(_)) {
                 self.report_unexpected("a cap", &outcome);
             }
-            if *lock(&self.world.switch) != Switch::Proposed {
-                self.world
-                    .violate(versions::INVARIANT, "a cap is stored before the switch".to_owned());
-            }
         }
         lock(&self.world.billing).overage_cap = Some(cap);
+    }
+
+    /// Removes a customer's own cap, which must leave the cap of its plan in place. The request needs the newest version, so
+    /// it is retried throughout the upgrade.
+    async fn remove_own_cap(&mut self) {
+        let terms = json!({"type": POLICY, "identifier": CUSTOMERS[1].name, "removeCaps": [LIMIT]});
+        let change = serde_json::from_value(terms).expect("the terms are valid");
+        let set_terms = SetTerms { namespace: namespace().id(), change, author: None };
+        let outcome = self.send_until_resolved(Operation::SetTerms(Box::new(set_terms))).await;
+        if matches!(outcome, Outcome::Rejected(_)) {
+            self.report_unexpected("the removal of a cap", &outcome);
+        }
+        if *lock(&self.world.switch) != Switch::Proposed {
+            self.world
+                .violate(versions::INVARIANT, "a cap is removed before the switch".to_owned());
+        }
     }
 
     /// Checks that each customer can spend the remaining amount, and no more.
