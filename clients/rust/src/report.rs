@@ -129,9 +129,7 @@ impl Drop for UsageInDoubt {
     fn drop(&mut self) {
         for usage in &mut self.0 {
             if usage.cost.amounts().any(|amount| *amount > 0) {
-                let charge = usage.to_charge();
-                log_doubt(charge.clone());
-                log::error!(target: USAGE_TARGET, "{charge}");
+                log_doubt(usage.to_charge());
             }
         }
     }

@@ -108,11 +108,15 @@ export class UsageReports {
   }
 }
 
-/** Writes each charge to the console, as a line that `POST /charge` accepts. */
+/** Writes each charge to the console, as a line that `POST /charge` accepts, or in a warning if it may be billed. */
 function abandon(charges: Charge[], error: unknown, isInDoubt = false): void {
   for (const charge of charges) {
-    if (isInDoubt) console.error(`tallykeep: gave up a charge, which may be billed already: ${JSON.stringify(charge)}`);
-    else failures.recordFailure(error);
-    console.log(JSON.stringify(charge));
+    const line = JSON.stringify(charge);
+    if (isInDoubt) {
+      console.error(`tallykeep: gave up a charge, which may be billed already: ${line}`);
+    } else {
+      failures.recordFailure(error);
+      console.log(line);
+    }
   }
 }

@@ -376,7 +376,7 @@ class Reports:
             logger.error("could not report %s (it may be billed already): %s", line, reason)
         else:
             self._log.add(str(reason))
-        logger.error("%s", line)
+            logger.error("%s", line)
 
 
 _instances: WeakSet[Reports] = WeakSet()

@@ -78,7 +78,7 @@ fn error_response_may_have_been_applied_as_listed_in_vectors_json() {
 fn client_stops_assuming_an_outage_after_5_s_unless_a_recovery_probe_is_in_flight() {
     let (mut outage, start) = (Outage::default(), Instant::now());
     let at = |ms| start + Duration::from_millis(ms);
-    outage.record(Some(&Error::unsent()), start);
+    outage.record(Some(&Error::unsent()), start, start);
     assert!(outage.current_error(at(4_999)).is_some() && outage.current_error(at(5_000)).is_none());
     assert!(outage.begin_probe(at(1_000), at(9_000)));
     assert!(
@@ -86,6 +86,6 @@ fn client_stops_assuming_an_outage_after_5_s_unless_a_recovery_probe_is_in_fligh
     );
     outage.end_probe(at(1_000));
     assert!(!outage.begin_probe(at(1_099), at(9_099)) && outage.begin_probe(at(1_100), at(9_100)));
-    outage.record(None, at(1_200));
+    outage.record(None, at(1_100), at(1_200));
     assert!(outage.current_error(at(1_200)).is_none());
 }
