@@ -330,7 +330,9 @@ def check_backups_are_signed(site):
     recovery_file = site.folder / "1/etc/recovery.toml"
     for release in (OLD, NEW):
         for backup in ("old.tar", "new.tar"):
-            site.run(release, f"restore --check {site.folder / backup} --recovery-file {recovery_file}")
+            site.run(
+                release, f"restore --check {site.folder / backup} --recovery-file {recovery_file}"
+            )
 
 
 def check_restore(site, release, backup):
