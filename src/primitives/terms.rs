@@ -324,12 +324,14 @@ impl Terms {
         self
     }
 
-    /// Repeats each cap as the `overage` of an override, which is where programs that were written for 0.4 read it.
+    /// Repeats each cap as the `overage` of an override, which is where programs that were written for 0.4 read it. A cap
+    /// is not repeated in an override that has another expiry, because writing that override back would change the cap's.
     #[must_use]
     pub fn with_caps_in_overrides(mut self) -> Self {
         for (key, Cap { overage, expires_time }) in self.caps.clone().unwrap_or_default() {
             let alone = LimitChange { expires_time, ..LimitChange::default() };
-            self.overrides.entry(key).or_insert(alone).overage = Some(overage);
+            let change = self.overrides.entry(key).or_insert(alone);
+            change.overage = (change.expires_time == expires_time).then_some(overage);
         }
         self
     }

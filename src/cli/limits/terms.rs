@@ -290,7 +290,9 @@ fn to_row(IdentifierTerms { identifier, terms }: IdentifierTerms) -> [String; 2]
 
 /// Returns the kind and the value of each term that is set.
 fn describe_terms(terms: &Terms) -> Vec<(&'static str, String)> {
-    let terms = terms.clone().with_separate_caps();
+    // SINCE_0_5: If the node lists no caps, any cap is part of its override.
+    let terms =
+        if terms.caps.is_some() { terms.clone().with_separate_caps() } else { terms.clone() };
     let until = |expires_ms: Option<u64>| {
         format!("until {}", expires_ms.map_or("removed".to_owned(), time::format_millis))
     };

@@ -150,11 +150,12 @@ async fn customers_cap_and_allowance_are_changed_independently() {
         let printed = cluster.command_ok(&format!("terms {command}")).await;
         let limit = format!("tokens={allowance}/year,metered,soft,overage={cap}");
         assert!(printed.trim_end().ends_with(&limit), "{command}: {printed}");
-        // Programs that were written for 0.4 read the cap from the override.
         let terms = cluster.api().get_json(1, "/terms?type=api&identifier=u").await;
         let own_cap = json!((cap != 20).then_some(cap));
         assert_eq!(terms["caps"]["tokens"]["overage"], own_cap, "{command}");
-        assert_eq!(terms["overrides"]["tokens"]["overage"], own_cap, "{command}");
+        // Programs that were written for 0.4 read the cap from the override, and may write it back with that expiry.
+        let repeated = if command.contains("--expires-in") { json!(null) } else { own_cap };
+        assert_eq!(terms["overrides"]["tokens"]["overage"], repeated, "{command}");
     }
 
     cluster.command_ok("terms override api u tokens=overage=5").await;
@@ -170,6 +171,9 @@ async fn cap_in_a_policy_a_plan_or_an_override_of_0_4_is_not_lost_without_a_conf
     cluster.command_ok("policy put api tokens=10/year,metered,soft,overage=20").await;
     cluster.command_ok("plans put api pro tokens=100,overage=50").await;
     cluster.command_ok("terms plan api u pro").await;
+    // Such a cap is removed with its override, so it must not appear as a term of its own.
+    let printed = cluster.command_ok("terms override api other tokens=200,overage=7").await;
+    assert!(printed.contains("tokens=200,overage=7 until removed"), "{printed}");
     cluster.command_ok("terms override api u tokens=200").await;
     for (command, loss) in [
         ("policy put api tokens=10/year,metered,soft", "its cap"),

@@ -52,7 +52,10 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
     let (before, found) = read_terms(&api, namespace, r#type, identifier).await?;
     let has_policy = found == Found::Policy;
     if !has_policy && !change.changes_only_block() {
-        return Err(Error::not_found(describe_missing_policy(r#type, EXAMPLE_LIMIT)).into());
+        let advice = ". Checks must then omit their own limits, or only a block applies to them";
+        return Err(
+            Error::not_found(describe_missing_policy(r#type, EXAMPLE_LIMIT) + advice).into()
+        );
     }
     let changes_override_or_block = change.block.is_some()
         || change.remove.contains(&Term::Block)
@@ -119,7 +122,7 @@ fn validate(change: &TermsChange, before: &TermsResponse, now_ms: u64) -> Result
         limit.validate(key, &before.limits).map_err(|why| format!("overrides: {why}"))?;
         if limit.is_empty() {
             return Err(format!(
-                "overrides: {key}: must not be empty; to end an override, use removeOverrides"
+                "overrides: {key}: must not be empty; use removeOverrides to end an override, or removeCaps to remove a cap"
             ));
         }
     }
@@ -192,6 +195,7 @@ async fn read_terms(
     let warning = (found != Found::Policy).then(|| {
         format!("the type {type_:?} has no policy, so a block stops only checks that pass exactly this type with their own limits")
     });
-    let entry = IdentifierTerms::new(identifier.to_owned(), terms);
+    let has_separate_caps = api.cluster.progress().borrow().version >= SINCE_0_5;
+    let entry = IdentifierTerms::new(identifier.to_owned(), terms, has_separate_caps);
     Ok((TermsResponse { r#type: type_.to_owned(), entry, limits: limits.into(), warning }, found))
 }
