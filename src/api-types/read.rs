@@ -87,8 +87,11 @@ fn to_api_error<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::E
     let mut json = serde_json::Deserializer::from_slice(body);
     let found = serde_path_to_error::deserialize::<_, T>(&mut json).err();
     let path = found.map(|error| error.path().to_string()).filter(|path| path != ".");
-    let message = path.map_or_else(|| text.clone(), |path| format!("{path}: {text}"));
-    Error::invalid_field(message)
+    match path {
+        Some(path) => Error::invalid_field(format!("{path}: {text}")),
+        None if error.is_data() => Error::invalid_field(text),
+        None => json_syntax_error(error),
+    }
 }
 
 #[cfg(test)]
