@@ -276,6 +276,7 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="alarms_late", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="file_descriptors_low", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_filling", severity="warning"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_slow", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="backup_broken", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_reserve_reached", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="disk_fails", severity="critical"}', values: '1x40' }
@@ -334,6 +335,7 @@ tests:
           - { labels: '{alertname="TallykeepWarning", finding="deletion_paused"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="file_descriptors_low"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="disk_filling"}', value: 1 }
+          - { labels: '{alertname="TallykeepWarning", finding="disk_slow"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="backup_broken"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="follower_behind"}', value: 1 }
           - { labels: '{alertname="TallykeepWarning", finding="proposal_queue_full"}', value: 1 }
