@@ -46,12 +46,13 @@ export function parseQuery(query: UsageQuery, known: readonly string[]): object 
 /** Parses a grant or its revocation, which may also have the fields `more`. */
 export function parseGrant(grant: Account & { id: unknown }, more: readonly string[] = []): object {
   rejectUnknownOptions(grant, [...ACCOUNT_FIELDS, "id", "amount", ...more]);
+  const account = parseAccount(grant);
   // Otherwise all payments whose id is missing or failed to parse would count as one grant.
   if (typeof grant.id === "boolean") throw new TypeError(`id must not be ${grant.id}: pass the id of the payment`);
   if (typeof grant.id === "number") rejectInvalidNumbers({ id: grant.id });
   // Earlier releases sent the JSON of an object. With another spelling, a repeated payment would be granted twice.
   const id = parseId("id", (grant.id as { toJSON?(): unknown } | undefined)?.toJSON?.() ?? grant.id);
-  const body = { ...convertTimes(grant), ...parseAccount(grant), id };
+  const body = { ...convertTimes(grant), ...account, id };
   rejectInvalidNumbers(body);
   return body;
 }
