@@ -85,8 +85,8 @@ test("an orphan and the cost of its work are logged after its key has ended", as
   await reservation.commit(700);
   advance(1000 * /ttl=(\d+)/.exec(requests[0].headers["idempotency-key"])[1]);
   await waitFor("the orphan is logged", countLogged);
-  assert.match(lines().at(-1), /may be billed already/);
-  assert.equal(JSON.parse(mock.calls[0].arguments[0]).cost, 700);
+  assert.match(lines().at(-1), /may be billed already: .*"cost":700/);
+  assert.equal(mock.callCount(), 0, "a bare line would be replayed");
   assert.equal(requests.length, 1);
 });
 
@@ -99,15 +99,14 @@ test("an orphan that does not fit into the queue is logged", async (t) => {
 
 for (const [retry, retryAfter] of Object.entries({ foreground: "0", background: "600" })) {
   test(`a ${retry} retry releases an expired reservation, or logs the cost if its id is unknown`, async (t) => {
-    const { mock } = t.mock.method(console, "log", () => {});
-    const { client, listItems, countLogged } = await setUp(t, "allow", "unknown_outcome", retryAfter);
+    const { client, lines, listItems, countLogged } = await setUp(t, "allow", "unknown_outcome", retryAfter);
     const work = async (identifier, cost) =>
       (await client.reserve({ ...CHECK, identifier, onExpiry: "charge" })).reservation.commit(cost);
     await Promise.all([work("expired with id", 1), work("expired", 2)]);
     await client.close();
     assert.deepEqual(listItems("settlements"), [{ reservation: "old", action: "release" }]);
     const billed = listItems("charges").map(({ cost }) => cost);
-    const logged = mock.calls.map((call) => JSON.parse(call.arguments[0]).cost);
+    const logged = lines().flatMap((line) => /may be billed already: .*"cost":(\d+)/.exec(line)?.slice(1).map(Number) ?? []);
     assert.deepEqual([billed, logged, countLogged()], [[1], [2], 1]);
   });
 }

@@ -20,8 +20,8 @@ import { waitFor } from "./support/wait.js";
 const fail = (response, code) => problem(response, 503, code, { "Retry-After": "600" });
 
 test("the client stops resending usage five minutes after an attempt with an unknown outcome", async (t) => {
-  captureErrors(t);
-  const lines = t.mock.method(console, "log", () => {}).mock;
+  const lines = captureErrors(t);
+  const listDoubtful = () => lines().flatMap((line) => /may be billed already: (.*)/.exec(line)?.slice(1) ?? []);
   const advance = stopClock(t);
   const steps = [
     ["no_leader", 3_600_000],
@@ -39,9 +39,9 @@ test("the client stops resending usage five minutes after an attempt with an unk
   const client = new Client({ endpoints: [node.endpoint], fallback: "allow", timeoutMs: 60_000 });
   await client.check({ identifier: "perhaps applied", type: "t" });
   await client.check({ identifier: "never sent", type: "t" });
-  await waitFor("the report is abandoned", () => lines.callCount() > 1);
+  await waitFor("the report is abandoned", () => listDoubtful().length > 1);
   assert.deepEqual(
-    lines.calls.map((call) => JSON.parse(call.arguments[0]).identifier),
+    listDoubtful().map((charge) => JSON.parse(charge).identifier),
     ["perhaps applied", "never sent"],
   );
   assert.deepEqual(

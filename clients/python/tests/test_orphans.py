@@ -1,7 +1,6 @@
 """Tests the release of reservations that the cluster may have made without a response."""
 
 import asyncio
-import json
 from typing import Any
 
 import pytest
@@ -111,8 +110,8 @@ def test_close_during_an_outage_logs_an_orphan_and_the_cost_of_its_work(
         assert reservation is not None
         reservation.commit(700)
     assert count_logged(caplog) == 1
-    assert "may be billed already" in caplog.messages[-2]
-    assert json.loads(caplog.messages[-1])["cost"] == 700
+    assert "may be billed already" in caplog.messages[-1]
+    assert '"cost":700' in caplog.messages[-1]
 
 
 @pytest.mark.parametrize("failures", [[], ["unknown_outcome"]], ids=["foreground", "background"])

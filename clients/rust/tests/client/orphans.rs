@@ -87,7 +87,7 @@ async fn work_that_the_fallback_allowed_is_reported_unless_its_orphan_is_charged
     let reports = node.requests().into_iter().filter(|one| one.path == "/charge/batch");
     let charges = reports.flat_map(|one| one.items("charges"));
     assert_eq!(charges.map(|one| one["cost"].as_u64().unwrap()).sum::<u64>(), 321);
-    assert_eq!(unbilled.find("expired orphan").last().unwrap()["cost"], 4_000);
+    assert_eq!(unbilled.find("expired orphan").last().unwrap()["unreported"]["cost"], 4_000);
 }
 
 #[tokio::test]
@@ -98,9 +98,9 @@ async fn orphan_and_the_cost_of_its_work_are_logged_when_its_key_ends() {
     let client = builder.fallback(Fallback::Allow).key_margin(Duration::ZERO).build().unwrap();
     let reserved = client.reserve(Check::new("old orphan", "t"), LONG, OnExpiry::Charge).await;
     reserved.unwrap().reservation.unwrap().commit(Cost::All(700)).await.unwrap();
-    wait_for("both are logged", async || unbilled.find("old orphan").len() == 3).await;
+    wait_for("both are logged", async || unbilled.find("old orphan").len() == 2).await;
     let lines = unbilled.find("old orphan");
-    assert_eq!((&lines[1]["mayBeBilled"], &lines[2]["cost"]), (&json!(true), &json!(700)));
+    assert_eq!((&lines[1]["mayBeBilled"], &lines[1]["unreported"]["cost"]), (&json!(true), &json!(700)));
     assert_eq!(node.requests().len(), 1);
 }
 
