@@ -106,7 +106,9 @@ for (const [retry, retryAfter] of Object.entries({ foreground: "0", background: 
     await client.close();
     assert.deepEqual(listItems("settlements"), [{ reservation: "old", action: "release" }]);
     const billed = listItems("charges").map(({ cost }) => cost);
-    const logged = lines().flatMap((line) => /may be billed already: .*"cost":(\d+)/.exec(line)?.slice(1).map(Number) ?? []);
+    const logged = lines().flatMap(
+      (line) => /may be billed already: .*"cost":(\d+)/.exec(line)?.slice(1).map(Number) ?? [],
+    );
     assert.deepEqual([billed, logged, countLogged()], [[1], [2], 1]);
   });
 }

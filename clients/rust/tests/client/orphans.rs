@@ -100,7 +100,10 @@ async fn orphan_and_the_cost_of_its_work_are_logged_when_its_key_ends() {
     reserved.unwrap().reservation.unwrap().commit(Cost::All(700)).await.unwrap();
     wait_for("both are logged", async || unbilled.find("old orphan").len() == 2).await;
     let lines = unbilled.find("old orphan");
-    assert_eq!((&lines[1]["mayBeBilled"], &lines[1]["unreported"]["cost"]), (&json!(true), &json!(700)));
+    assert_eq!(
+        (&lines[1]["mayBeBilled"], &lines[1]["unreported"]["cost"]),
+        (&json!(true), &json!(700))
+    );
     assert_eq!(node.requests().len(), 1);
 }
 
