@@ -44,6 +44,8 @@ async fn block_stops_checks_with_their_own_limits_with_and_without_a_policy() {
     post(api, "/check", json!({})).await.problem(400, "no_policy");
     post(api, "/terms", json!({"plan": "pro"})).await.problem(404, "not_found");
     api.get(1, "/admin/policies/api").await.problem(404, "not_found");
+    let detail = api.get(1, "/terms?type=other&identifier=acme").await.problem(404, "not_found");
+    assert_eq!(detail, r#"no policy is stored for the type "other", and it has no blocks"#);
     let types = json!([{"binding": "RATE_LIMITER", "type": "api", "blocks": 1}]);
     assert_eq!(api.get_json(1, "/admin/policies").await["typesWithoutPolicy"], types);
     assert!(cluster.command_ok("terms list api").await.contains("acme"));

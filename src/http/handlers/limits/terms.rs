@@ -34,9 +34,9 @@ pub(crate) async fn show(
     let namespace = scope.allowed_limiter(Some(&r#type), &identifier)?.namespace;
     let (mut response, found) = read_terms(&api, namespace, &r#type, &identifier).await?;
     if found == Found::Nothing {
-        return Err(
-            Error::not_found(format!("the type {type:?} has no policy and no blocks")).into()
-        );
+        let message =
+            format!("no policy is stored for the type {:?}, and it has no blocks", &*r#type);
+        return Err(Error::not_found(message).into());
     }
     let mismatch = envoy::find_identifier_mismatch(&api, namespace, &r#type, &identifier).await?;
     response.warning = mismatch.map(|mismatch| mismatch.reason).or(response.warning);
