@@ -130,7 +130,7 @@ impl Settlement {
     fn validate_locally(&self, cost: &Cost) -> Result<()> {
         cost.validate("cost").and(cost.validate_names())?;
         let Location::Fallback { names, bills, .. } = &self.location else { return Ok(()) };
-        // Nobody can repeat a local commit, so an explicit one still bills the rest of a cost with a misspelt name.
+        // A local commit cannot be repeated, so an explicit one still bills the rest of a cost with a misspelt name.
         validate_commit(names.as_deref().filter(|_| self.may_amend), bills, cost)
     }
 

@@ -407,7 +407,7 @@ test("a customer who exceeds a soft limit is not shown as denied", async () => {
   await checkLayoutsAndClose(page, "soft");
 });
 
-test("a prepaid customer sees their credits, and a prepaid product that was never used denies nobody", async () => {
+test("a prepaid customer sees their credits, and an unused prepaid product shows no denials", async () => {
   const limits = [{ name: "tokens", requests: 0, period: "year", metered: true }];
   for (const type of ["prepaid", "unbought"]) await put(type, { limits });
   await send(endpoint, "/grants", {

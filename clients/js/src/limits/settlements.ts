@@ -146,7 +146,7 @@ export function isCostRejected(error: unknown): boolean {
 
 /**
  * If `error` rejects the cost of a scope's commit for the first time, removes the rejected part and returns true. The
- * caller must then commit again, because the work has been done and nobody else will bill it.
+ * caller must then commit again, because the work has been done and would otherwise stay unbilled.
  */
 export function removeRejectedCost(settlement: Settlement, error: unknown): boolean {
   const { item, isUnawaited, unbilled } = settlement;
