@@ -14,7 +14,8 @@
 //! - `[with]` adds the command to the previous group of the batch.
 //! - `[effects]` prints the writes.
 //!
-//! The invariants of the tables are checked after every batch.
+//! A script runs at the newest command version, unless it begins with `version`. The invariants of the tables are checked
+//! after every batch.
 
 mod commands;
 mod format;
@@ -68,7 +69,7 @@ pub(super) fn list_scripts() -> Vec<PathBuf> {
 
 /// Runs a script, checks its output, and returns the batches that it has applied.
 pub(super) fn run_script(path: &Path) -> Vec<Batch> {
-    let mut runner = Runner::new();
+    let mut runner = Runner::new(VERSION_MAX);
     goldenscript::run(&mut runner, path).unwrap();
     runner.applied
 }
@@ -78,6 +79,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 /// The script commands that control batches or print the state.
 #[derive(goldenscript::Command)]
 enum RunnerCommand {
+    /// Starts again with an empty state of this command version, to test the switch to a later one.
+    Version(u8),
     /// Starts a batch, which collects all commands until `apply`.
     Begin,
     /// Applies the batch that `begin` has started.
@@ -149,6 +152,10 @@ impl goldenscript::Runner for Runner {
         let at_ms = take_argument(&mut line, "at")?.unwrap_or(self.at_ms);
         self.at_ms = self.at_ms.max(at_ms);
         match RunnerCommand::try_from(&line)? {
+            RunnerCommand::Version(version) => {
+                *self = Self::new(version);
+                Ok(String::new())
+            }
             RunnerCommand::Begin => {
                 self.batch = Some(new_batch(at_ms, Vec::new()));
                 Ok(String::new())
@@ -188,8 +195,9 @@ impl goldenscript::Runner for Runner {
 }
 
 impl Runner {
-    fn new() -> Self {
-        let rows = Memory::default();
+    fn new(version: u8) -> Self {
+        let mut rows = Memory::default();
+        rows.put(Table::Register, keys::VERSION.to_vec(), records::VERSION.encode(&version));
         Self {
             machine: Machine::load(&rows).unwrap(),
             rows,

@@ -21,6 +21,12 @@ use crate::limits::terms::TermsRecord;
 use crate::*;
 
 impl Runner {
+    /// Returns the rows of a table, except for the command version, which changes with each release.
+    fn list_rows(&self, table: Table) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let rows = self.rows.table(table);
+        rows.filter(move |(key, _)| (table, *key) != (Table::Register, keys::VERSION))
+    }
+
     pub(super) fn format_effects(&self, output: &mut String, effects: &Effects) -> Result<()> {
         // Omit the write to the state machine's registers, because it would appear in every batch.
         let is_shown = |write: &&Write| !matches!(write, Write::Put { table: Table::Register, key, .. } if key == keys::MACHINE);
@@ -66,7 +72,7 @@ impl Runner {
         }
         let mut output = String::new();
         for table in tables {
-            for (key, value) in self.rows.table(table) {
+            for (key, value) in self.list_rows(table) {
                 writeln!(output, "{}", self.format_row(table, key, value)?)?;
             }
         }
@@ -78,13 +84,13 @@ impl Runner {
 
     pub(super) fn format_row_counts(&self) -> String {
         let counts =
-            Table::ALL.map(|table| format!("{}={}", table.name(), self.rows.table(table).count()));
+            Table::ALL.map(|table| format!("{}={}", table.name(), self.list_rows(table).count()));
         counts.join(" ")
     }
 
     pub(super) fn format_raw_rows(&self) -> String {
         let rows = Table::ALL.into_iter().flat_map(|table| {
-            self.rows.table(table).map(move |(key, value)| {
+            self.list_rows(table).map(move |(key, value)| {
                 let value = if value.is_empty() { "-".to_owned() } else { hex::encode(value) };
                 format!("{} {} {value}\n", table.name(), hex::encode(key))
             })
