@@ -26,7 +26,8 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    fn new(request: &str, body: Value) -> Self {
+    /// Creates a request, such as `POST /check`, with a JSON body.
+    pub fn new(request: &str, body: Value) -> Self {
         Self { request: request.to_owned(), body, ..Self::default() }
     }
 
@@ -35,7 +36,8 @@ impl Exchange {
         Self::new(&format!("GET {path}"), Value::Null)
     }
 
-    async fn send(&self, api: &Api, node: u64) -> Value {
+    /// Sends the request, which must be allowed or denied, and returns the body of its response.
+    pub async fn send(&self, api: &Api, node: u64) -> Value {
         let (method, path) = self.request.split_once(' ').expect("a method and a path");
         let api = api.with_token(self.token.as_deref().or(api.token()));
         let mut request = api.request(Method::from_bytes(method.as_bytes()).unwrap(), node, path);

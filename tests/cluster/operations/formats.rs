@@ -18,10 +18,38 @@ const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats"
 
 /// The contents of `responses.json`.
 #[derive(Serialize, Deserialize)]
-struct Responses {
+pub(super) struct Responses {
     /// When the recording finished, in ms since the Unix epoch.
     at_ms: u64,
     exchanges: Vec<Exchange>,
+}
+
+impl Responses {
+    /// Writes `exchanges` to a new sample of `release`.
+    pub(super) fn write(release: &Path, file: &str, exchanges: Vec<Exchange>) {
+        let text = serde_json::to_string_pretty(&Self { at_ms: now_ms(), exchanges }).unwrap();
+        fs::write(new_sample_path(release, file), text + "\n").unwrap();
+    }
+
+    /// Starts all nodes, and asserts that each returns the responses in `sample`. The nodes' clocks are set back to the time
+    /// of the recording, so that no data has expired.
+    pub(super) async fn assert_repeated(cluster: &mut TestCluster, sample: &Path) {
+        let Self { at_ms, exchanges } = serde_json::from_slice(&fs::read(sample).unwrap()).unwrap();
+        let shim = Shim::compile("../support/wallclock.c");
+        let (shift, shift_ms) = (cluster.dir().join("clock"), at_ms.wrapping_sub(now_ms()));
+        fs::write(&shift, shift_ms.wrapping_mul(1_000_000).to_ne_bytes()).unwrap();
+        let environment =
+            [("LD_PRELOAD", shim.path().as_os_str()), ("BENCH_CLOCK", shift.as_os_str())];
+        for id in cluster.ids() {
+            cluster.restart_with(id, &environment);
+        }
+        cluster.wait_ready().await;
+        for id in cluster.ids() {
+            for exchange in &exchanges {
+                exchange.assert_repeats(cluster.api(), id).await;
+            }
+        }
+    }
 }
 
 /// Returns every release directory that contains `file`.
@@ -158,20 +186,9 @@ fn single_node() -> Setup {
     Setup { nodes: 1, tokens: true, ..Setup::default() }
 }
 
-/// Starts the node and asserts that it returns the responses recorded for `release`. The node's
-/// clock is set back to the time of the recording, so that no data has expired.
+/// Starts the node, and asserts that it returns the responses recorded for `release`, and accepts new data.
 async fn assert_same_responses(cluster: &mut TestCluster, release: &Path) {
-    let responses = fs::read(release.join("responses.json")).unwrap();
-    let Responses { at_ms, exchanges } = serde_json::from_slice(&responses).unwrap();
-    let shim = Shim::compile("../support/wallclock.c");
-    let (shift, shift_ms) = (cluster.dir().join("clock"), at_ms.wrapping_sub(now_ms()));
-    fs::write(&shift, shift_ms.wrapping_mul(1_000_000).to_ne_bytes()).unwrap();
-    let environment = [("LD_PRELOAD", shim.path().as_os_str()), ("BENCH_CLOCK", shift.as_os_str())];
-    cluster.restart_with(1, &environment);
-    cluster.wait_ready().await;
-    for exchange in &exchanges {
-        exchange.assert_repeats(cluster.api(), 1).await;
-    }
+    Responses::assert_repeated(cluster, &release.join("responses.json")).await;
     store_samples(cluster.api(), 1, "later").await;
 }
 
@@ -205,7 +222,6 @@ async fn write_samples_of_storage_formats_for_this_release() {
 }
 
 async fn write_samples_to(release: &Path) {
-    let responses_path = new_sample_path(release, "responses.json");
     let mut cluster = TestCluster::start_as(single_node()).await;
     let (api, dir) = (cluster.api().clone(), cluster.dir().to_owned());
     // Store two sets of samples to cover both on-disk formats. The first set ends up in RocksDB's
@@ -237,8 +253,7 @@ async fn write_samples_to(release: &Path) {
     })
     .await;
     pack(release, &dir, "backups");
-    let responses = Responses { at_ms: now_ms(), exchanges };
-    fs::write(&responses_path, serde_json::to_string_pretty(&responses).unwrap() + "\n").unwrap();
+    Responses::write(release, "responses.json", exchanges);
 
     let archive = dir.join("archive");
     fs::create_dir(&archive).unwrap();

@@ -14,6 +14,7 @@ mod setup;
 mod signed_backups;
 mod status;
 mod tail;
+mod three_node_samples;
 mod tls;
 pub mod tokens;
 mod trace;
