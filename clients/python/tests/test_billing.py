@@ -212,37 +212,11 @@ def test_late_duplicate_of_a_plan_change_does_not_undo_a_newer_plan_change(
     asyncio.run(run())
 
 
-def test_usage_during_an_outage_is_limited_and_billed_according_to_the_plan_of_each_customer(
-    cluster: InstalledCluster, url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def fail(*_: object) -> None:
-        raise OutageError("down")
-
-    put_policy(cluster, type := unique_name(), {"limits": [metered_limit("tokens", 2)]})
-    put_policy(cluster, f"{type}/plans/pro", {"limits": {"tokens": {"requests": 4}}})
-    put_policy(cluster, f"{type}/plans/payg", {"limits": {"tokens": {"soft": True}}})
-    with Client(url, timeout_s=30) as client:
-        for plan in ("pro", "payg"):
-            client.change_terms(plan, type, plan=plan)
-            client.check(plan, type, cost=0)
-        with monkeypatch.context() as patch:
-            patch.setattr(_nodes.Nodes, "send", fail)
-            patch.setattr(_nodes.Nodes, "try_send_blocking", lambda *_: None)
-            names = ("none", "pro", "payg")
-            served = {
-                name: sum(client.check(name, type).allowed for _ in range(9)) for name in names
-            }
-        assert served == {"none": 2, "pro": 4, "payg": 9}
-    with Client(url, timeout_s=30) as client:
-        periods = client.query_usage(type=type)["periods"]
-    billed = {period["identifier"]: (period["total"], period["overage"]) for period in periods}
-    assert billed == {"none": (2, 0), "pro": (4, 0), "payg": (9, 7)}
-
-
 def serve(reply: Reply, request: ReceivedRequest) -> None:
     """Allows every request, and returns two policies. Only `pro` has billed (metered) limits."""
+    soft = [metered_limit(name, 10) | {"soft": True} for name in "ab"]
     policies = [
-        {"type": "pro", "limits": [metered_limit("a", 100), metered_limit("b", 10), RATE]},
+        {"type": "pro", "limits": [*soft, RATE]},
         {"type": "free", "limits": [RATE]},
     ]
     (items,) = json.loads(request.body).values()
@@ -267,11 +241,8 @@ def test_metered_usage_during_an_outage_is_summed_and_charged_after_recovery(
     client = connect([node.endpoint])
     client.check("x", "pro")
     node.handler = FAULTS["overloaded"]
-    costs = [{"b": 11}, {"b": 10}, {"b": 0}, 1, {"a": 1}, {"a": 2}, {"a": 4, "b": 0}]
-    assert [client.check("x", "pro", cost=cost).allowed for cost in costs] == [0, 1, 0, 0, 1, 1, 1]
-    with pytest.raises(OutageError):
-        client.reset("x", "pro")
-    assert not client.check("x", "pro", cost={"b": 1}).allowed
+    for cost in ({"b": 11}, {"b": 0}, {"a": 1}, {"a": 2}, {"a": 4, "b": 0}):
+        assert client.check("x", "pro", cost=cost)
     client.check("x", "free")
     client.check("x", "pro", requests=1, window_ms=1)
     client.reserve("released", "pro")[1].release()
@@ -281,7 +252,7 @@ def test_metered_usage_during_an_outage_is_summed_and_charged_after_recovery(
         reservation.commit(6)
     node.handler = serve
     wait_for("the last charge", lambda: list_charges(node)[-1]["identifier"] == "z")
-    sums = [{"b": 10}, {"a": 3}, {"a": 4, "b": 0}, {"a": 5, "b": 3}, {"a": 6, "b": 6}]
+    sums = [{"b": 11}, {"a": 3}, {"a": 4, "b": 0}, {"a": 5, "b": 3}, {"a": 6, "b": 6}]
     assert list_charges(node) == [
         {"type": "pro", "identifier": name, "cost": cost, "time": 7_000}
         for name, cost in zip("xxxyz", sums, strict=True)
@@ -289,7 +260,7 @@ def test_metered_usage_during_an_outage_is_summed_and_charged_after_recovery(
 
 
 @pytest.mark.usefixtures("fast_resend")
-def test_commit_during_an_outage_bills_only_the_limits_that_were_reserved(
+def test_commit_during_an_outage_is_rejected_or_billed_as_by_the_cluster(
     connect: Connect, nodes: Nodes
 ) -> None:
     (node,) = nodes(serve)
@@ -298,7 +269,7 @@ def test_commit_during_an_outage_bills_only_the_limits_that_were_reserved(
     node.handler = FAULTS["overloaded"]
     _, reservation = client.reserve("x", "pro", cost={"a": 3})
     with pytest.raises(RequestError) as raised:
-        reservation.commit({"a": 1, "b": 1})
+        reservation.commit({"a": 1, "typo": 1})
     assert raised.value.code == "unknown_limit"
     reservation.commit({"a": 2, "rate": 1})
     both = [Check("member", "pro", cost={"rate": 1}), Check("team", "pro", cost={"a": 0, "b": 1})]
@@ -316,6 +287,36 @@ def test_commit_during_an_outage_bills_only_the_limits_that_were_reserved(
     wait_for("the last charge", lambda: list_charges(node)[-1]["identifier"] == "team")
     billed = [(charge["identifier"], charge["cost"]) for charge in list_charges(node)]
     assert billed == [("x", {"a": 2}), ("y", {"a": 4}), ("team", {"a": 7, "b": 1})]
+
+
+@pytest.mark.usefixtures("fast_resend")
+@pytest.mark.parametrize("is_cached", [True, False])
+@pytest.mark.parametrize(
+    ("checks", "cost", "billed"),
+    [
+        ([("x", {"a": 9})], {"a": 3, "b": 2}, [("x", {"a": 3}), ("x", {"b": 2})]),
+        ([("x", {"rate": 1})], {"b": 2}, [("x", {"b": 2})]),
+        ([("x", {"a": 9})], 4, [("x", {"a": 4})]),
+        ([("x", {"a": 9}), ("y", {"b": 0})], {"b": 2}, [("x", {"a": 9}), ("y", {"b": 2})]),
+        ([("x", {"a": 9}), ("y", {"a": 9})], {"a": 1, "b": 2}, [("x", {"a": 1}), ("y", {"a": 1})]),
+    ],
+)
+def test_commit_during_an_outage_bills_an_unreserved_metered_limit_that_only_one_check_has(
+    nodes: Nodes, is_cached: bool, checks: Any, cost: Any, billed: Any
+) -> None:
+    (node,) = nodes(serve)
+    with Client([node.endpoint], fallback="local" if is_cached else "allow") as client:
+        if is_cached:
+            client.check("x", "pro")
+        node.handler = FAULTS["disk"]
+        _, reservation = client.reserve_all([Check(name, "pro", cost=one) for name, one in checks])
+        assert reservation is not None
+        with reservation:
+            reservation.record(cost)
+        node.handler = serve
+    charges = [(one["identifier"], one["cost"]) for one in list_charges(node)]
+    # Without the policy, the client cannot know that `rate` is not metered.
+    assert sorted((one for one in charges if "rate" not in one[1]), key=str) == billed
 
 
 @pytest.mark.usefixtures("fast_resend")
@@ -400,8 +401,8 @@ def test_only_the_first_commit_or_release_of_a_reservation_is_resent_after_an_ou
     for call in (client.reservation("b").release, client.reservation("b").commit):
         with pytest.raises(OutageError):
             call()
-    with client.reservation("c"):
-        pass
+    with pytest.raises(OutageError):
+        client.reservation("c").commit()
 
     def settle(reply: Reply, request: ReceivedRequest) -> None:
         items = json.loads(request.body).get("settlements", ())
@@ -619,8 +620,6 @@ def test_billing_statements_match_the_usage_served_to_customers_despite_node_fai
     monkeypatch.setattr(_nodes.Nodes, "send", observe)
     plan, customers = unique_name(), []
     put_policy(cluster, plan, {"limits": [metered_limit("tokens", ALLOWANCE), RATE]})
-    changes = {"tokens": {"requests": 1_000 * ALLOWANCE}, "rate": {"requests": 10_000}}
-    put_policy(cluster, f"{plan}/plans/large", {"limits": changes})
     fallbacks: list[Any] = ["deny", "local", "allow"]
     clients = {fallback: AsyncClient(url, fallback=fallback) for fallback in fallbacks}
     for index, fallback in enumerate(fallbacks * 2):
@@ -628,14 +627,10 @@ def test_billing_statements_match_the_usage_served_to_customers_despite_node_fai
         # during different faults.
         end_ms = (now_ms() // 1000 + 3 + 3 * index) * 1000
         customer = Customer(
-            clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback == "deny"
+            clients[fallback], f"{fallback}-{index}", plan, end_ms, fallback != "allow"
         )
-        # The "local" fallback enforces the plan's limits during an outage. Use a plan with high
-        # limits, so that the fallback keeps allowing requests.
         with Client(url, timeout_s=30) as billing:
             billing.change_terms(customer.name, plan, billing_period={"anchorTime": end_ms})
-            if fallback == "local":
-                billing.change_terms(customer.name, plan, plan="large")
         customers.append(customer)
 
     async def run() -> None:

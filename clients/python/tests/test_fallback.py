@@ -579,14 +579,6 @@ def test_denial_for_an_unknown_limit_logs_a_throttled_warning(
     assert cause in line
 
 
-def test_outage_warning_names_fallback_limit_if_an_uncached_policy_is_denied(
-    connect: Connect, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert not connect([dead_endpoint()]).check("a", "api")
-    assert connect([dead_endpoint()], fallback_limit=Limit(1, HOUR_MS)).check("a", "api")
-    assert ["fallback_limit" in line for line in caplog.messages] == [True, False]
-
-
 def test_feature_that_awaits_an_upgrade_fails_without_a_retry_or_an_outage(
     connect: Connect, nodes: Nodes
 ) -> None:

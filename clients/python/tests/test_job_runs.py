@@ -38,6 +38,8 @@ def route(**responses: Any) -> Any:
     [
         ("deny", {"extend": OUTAGE}),
         ("deny", {"extend": EXPIRED, "confirm": OUTAGE}),
+        ("local", {"extend": OUTAGE}),
+        ("local", {"extend": EXPIRED, "confirm": OUTAGE}),
         ("allow", {"extend": EXPIRED, "confirm": (503, "not_yet_supported")}),
         ("allow", {"extend": EXPIRED, "confirm": (404, "not_found")}),
         ("allow", {"extend": EXPIRED, "confirm": FULL}),
@@ -55,12 +57,11 @@ def test_job_run_raises_a_retryable_denial_if_the_cluster_cannot_confirm_it_now(
     assert (error.reason, error.result.reason, error.retryable) == ("denied", "outage", True)
 
 
-@pytest.mark.parametrize("fallback", ["local", "allow"])
 def test_job_that_starts_during_an_outage_confirms_its_expired_reservation_afterwards(
-    connect: Connect, nodes: Nodes, fallback: str
+    connect: Connect, nodes: Nodes
 ) -> None:
     (node,) = nodes(route(extend=OUTAGE))
-    with connect([node.endpoint], timeout_s=60, fallback=fallback).reservation("job"):
+    with connect([node.endpoint], timeout_s=60, fallback="allow").reservation("job"):
         node.handler = route(extend=EXPIRED, confirm={"expiresInMs": 600_000})
         wait_for(
             "the reservation is confirmed", lambda: node.requests[-1].path.endswith("/confirm")

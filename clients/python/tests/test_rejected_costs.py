@@ -47,11 +47,12 @@ def test_with_block_bills_the_valid_part_of_a_rejected_cost_or_else_the_reserved
     url = cluster.create_token("check", "billing", options=["--connection-string"])
     client = connect(url, timeout_s=60)
     output, both = {"output": 1000}, {"input": 200, "output": 300}
+    misspelt = {"inptu": 200, "output": 300}
     # The reserved and the recorded cost, how the block runs, the bill, and a part of the log.
     cases: list[tuple[Any, Any, str, Any, str]] = [
-        (output, both, "succeeds", {"output": 300}, 'billed {"output":300}, and'),
-        (output, both, "fails", {"output": 300}, 'billed {"output":300}; did not bill the re'),
-        (output, both, "is queued", {"output": 300}, 'recorded cost {"input":200}: tallykeep'),
+        (output, misspelt, "succeeds", {"output": 300}, 'billed {"output":300}, and'),
+        (output, misspelt, "fails", {"output": 300}, 'billed {"output":300}; did not bill the re'),
+        (output, misspelt, "is queued", {"output": 300}, 'recorded cost {"inptu":200}: tallykeep'),
         (output, {"typo": 5}, "succeeds", output, "billed the reserved cost;"),
         (output, {"typo": 5}, "fails", {}, "billed nothing, because the work failed;"),
         (both, 7, "succeeds", both, "billed the reserved cost; did not bill the recorded cost 7"),
@@ -176,7 +177,7 @@ def test_with_block_that_is_closed_or_cancelled_commits_without_the_rejected_par
         (True, {"a": 9}, {"a": 3, "typo": 1}, {"a": 3}, '{"typo":1}'),
         (True, {"a": 9}, {"typo": 1}, {"a": 9}, "billed the reserved cost"),
         (True, {"a": 9, "b": 2}, 7, {"a": 9, "b": 2}, "recorded cost 7"),
-        (False, {"a": 9}, {"a": 3, "typo": 1}, {"a": 3}, "not {'typo': 1}"),
+        (False, {"a": 9}, {"a": 3, "typo": 1}, {"a": 3}, '"cost":{"typo":1}'),
         (False, 9, {"typo": 1}, 9, "the reserved cost 9 instead"),
     ],
 )

@@ -136,7 +136,7 @@ def test_unanswered_commit_is_resent_until_close_unless_the_queue_is_full(
     monkeypatch.setattr(_reports, "RESEND_S", 0)
     monkeypatch.setattr(_reports, "RESEND_PAUSE_S", 0.01)
     (node,) = nodes(lambda reply, _: reply.problem(503, code, {"Retry-After": "600"}))
-    with Client([node.endpoint], timeout_s=60) as client:
+    with Client([node.endpoint], timeout_s=60, fallback="allow") as client:
         with client.reservation("dropped"), client.reservation("kept"):
             pass
         node.handler = lambda reply, _: reply.problem(503, "overloaded", {"Retry-After": "600"})
@@ -359,7 +359,7 @@ def test_a_commit_that_is_undelivered_at_exit_is_logged(nodes: Nodes, tmp_path: 
     program = f"""
     import logging
     logging.basicConfig(filename={str(log)!r}, format="%(message)s")
-    with Client(sys.argv[1:], timeout_s=0.2).reservation("a") as reservation:
+    with Client(sys.argv[1:], timeout_s=0.2, fallback="allow").reservation("a") as reservation:
         reservation.record(5)
     """
     (node,) = nodes(FAULTS["overloaded"])
@@ -389,7 +389,7 @@ def test_leaving_the_with_block_during_an_outage_retries_the_commit_later_instea
     (node,) = nodes(
         lambda *call: (grant if has_recovered.is_set() else FAULTS["overloaded"])(*call)
     )
-    with Client([node.endpoint], timeout_s=0.5) as client:
+    with Client([node.endpoint], timeout_s=0.5, fallback="allow") as client:
         with client.reservation("a") as reservation:
             reservation.record(5)
         attempts = len(list_settled(node))

@@ -93,7 +93,7 @@ _TIME_FIELDS = ("time", "anchorTime", "expiresTime")
 
 Format = Literal["json", "csv", "ndjson"]
 Json = dict[str, Any]
-Cache = Callable[[Iterable[ValidCheck], list[Json]], None]
+Cache = Callable[[Iterable[tuple[ValidCheck, Decision]], list[Json]], None]
 """Receives the checks that the cluster has decided, and the policies that it applied."""
 Result = TypeVar("Result")
 OMITTED: Any = ...
@@ -160,6 +160,8 @@ class Settlement:
     """Whether this is the commit of one run of a job. Another may have committed first."""
     ends_block: bool = False
     """Whether this is the commit at the end of a block, whose errors no caller sees."""
+    is_marked: bool = False
+    """Whether the local log has a line that marks the settlement as pending."""
     rejected: tuple[Cost, str] | None = None
     """The part of the cost that :meth:`drop_rejected_cost` has removed, and the reason."""
 
@@ -206,8 +208,7 @@ def check_atomically(cache: Cache, atomic: Atomic, key: str | None) -> Request[D
     def read(response: Response) -> Decision:
         fields = _parse_object(response)
         decision = _read_decision(response, fields)
-        if (policies := fields.get("policies")) is not None:
-            cache(atomic.checks, policies)
+        cache(_pair_results(atomic, decision), fields.get("policies") or [])
         return decision
 
     return Request("/check/batch", read, atomic.json, _encode_key(key))
@@ -333,9 +334,13 @@ def refund(
     return Request("/refund", _read_object("refunded", int), to_json(body), _encode_key(key))
 
 
-def reset(identifier: object, type: str | None, limit: str, key: str | None) -> Request[Json]:
+def reset(identifier: object, type: str | None, limit: str, key: str | None) -> Request[bool]:
+    def read(response: Response) -> bool:
+        _read_object("success", bool)(response)
+        return response.headers.get(b"x-ratelimit-existed") == b"true"
+
     body = to_json(_limiter_fields(identifier, type, limit=limit))
-    return Request("/reset", _read_object("success", bool), body, _encode_key(key))
+    return Request("/reset", read, body, _encode_key(key))
 
 
 def change_account(path: str, identifier: object, type: str, **fields: object) -> Request[Json]:
@@ -558,17 +563,28 @@ def _read_batch(
             _item_error(response, one) if (result := parse(one)) is None else result
             for one in objects
         ]
-        if cache is not None and (policies := fields.get("policies")) is not None:
-            cache(_list_decided(items, results), policies)
+        if cache is not None:
+            cache(_list_decided(items, results), fields.get("policies") or [])
         return results
 
     return read
 
 
-def _list_decided(items: Sequence[ValidCheck | Atomic], results: list[Any]) -> Iterable[ValidCheck]:
+def _list_decided(
+    items: Sequence[ValidCheck | Atomic], results: list[Any]
+) -> Iterable[tuple[ValidCheck, Decision]]:
     for item, result in zip(items, results, strict=True):
-        if not isinstance(result, Exception):
-            yield from item.checks if isinstance(item, Atomic) else [item]
+        if isinstance(result, Exception):
+            continue
+        if isinstance(item, Atomic):
+            yield from _pair_results(item, result[0])
+        else:
+            yield item, result
+
+
+def _pair_results(atomic: Atomic, decision: Decision) -> Iterable[tuple[ValidCheck, Decision]]:
+    # The reservation of a single check has no `results`.
+    return zip(atomic.checks, decision.results or [decision], strict=False)
 
 
 def _parse_text(name: str, item: Json) -> str | None:

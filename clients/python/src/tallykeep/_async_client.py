@@ -76,8 +76,9 @@ class AsyncClient:
             token: the API token. It overrides the token in a connection string.
             timeout_s: total time for a call, including retries: 0.001 to 600 seconds.
             fallback: how to decide a check if the cluster returns no decision. ``"local"`` counts
-                it in this process against the same limit, ``"allow"`` allows it, and ``"deny"``
-                denies it.
+                rate limits in this process, and denies a check that consults a metered limit,
+                unless that is soft and no cap can apply to it. ``"allow"`` allows every check,
+                even of a blocked identifier, and ``"deny"`` denies every check.
             fallback_limit: the limit that ``"local"`` applies to a type whose policy this client
                 has not received yet. If omitted, such checks are denied.
             limiter_binding: the binding of the limiters, if it is not the default binding.
@@ -163,10 +164,11 @@ class AsyncClient:
                 default, each call generates its own key and uses it for its retries.
 
         Raises:
-            RequestError: the cluster rejected the request.
+            RequestError: the cluster rejected the request. The code is ``metered_policy`` if the
+                check has its own limits, although the policy for ``type`` has a metered limit.
             ProtocolError: the server at the endpoint is not tallykeep.
         """
-        check = validate_check(identifier, type, requests, window_ms, limits, cost)
+        check = validate_check(identifier, type, requests, window_ms, limits, cost, is_strict=True)
         if wait_s:
             return await wait_for_turn(self._session.check, check, idempotency_key, wait_s)
         return await self._session.check(check, idempotency_key)
@@ -319,14 +321,17 @@ class AsyncClient:
         *,
         limit: str = OMITTED,
         idempotency_key: str | None = None,
-    ) -> None:
+    ) -> bool:
         """Resets a limiter's unmetered counters, or those named ``limit``, in the cluster and in
-        this process. Arguments as for :meth:`check`, errors as for :meth:`charge`.
+        this process. Returns true if the cluster had a count. With a ``type``, an IP address is
+        also reset under the identifier that :func:`network_of` returns for it.
+
+        Arguments as for :meth:`check`, errors as for :meth:`charge`.
         """
         request = _api.reset(identifier, type, limit, idempotency_key)
         name = None if limit is OMITTED else limit
         self._session.fallback.reset(type, normalize_identifier(identifier), name)
-        await self._session.execute(request)
+        return await self._session.execute(request)
 
     async def query_usage(
         self, /, identifier: object = OMITTED, type: str = OMITTED, **query: Any

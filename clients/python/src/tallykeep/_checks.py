@@ -62,8 +62,12 @@ def validate_check(
     window_ms: Duration | None,
     limits: Sequence[Limit] | None,
     cost: object,
+    *,
+    is_strict: bool = False,
 ) -> ValidCheck:
-    """Validates the arguments of :meth:`AsyncClient.check`."""
+    """Validates the arguments of :meth:`AsyncClient.check`. ``is_strict`` is for a plain check,
+    whose own limits the cluster would otherwise accept under a metered policy.
+    """
     frozen = None if limits is None else _to_tuple("limits", limits, Limit, LIMITS_MAX)
     config, fields = _encode_limits(type, requests, window_ms, frozen)
     identifier = normalize_identifier(identifier)
@@ -77,6 +81,8 @@ def validate_check(
         fields += b',"cost":%s' % to_json(cost)
     elif cost != 1:
         fields += b',"cost":%d' % cost
+    if is_strict and config is not None and type is not None:
+        fields += b',"strict":true'
     json = b'{"identifier":%s%s}' % (encode_basestring(identifier).encode(), fields)
     return ValidCheck(identifier, type, config, cost, json)
 

@@ -145,7 +145,7 @@ class Client:
         idempotency_key: str | None = None,
     ) -> Decision:
         """Counts a request against a limiter. See :meth:`tallykeep.AsyncClient.check`."""
-        check = validate_check(identifier, type, requests, window_ms, limits, cost)
+        check = validate_check(identifier, type, requests, window_ms, limits, cost, is_strict=True)
         if wait_s:
             return _loop.run(wait_for_turn(self._session.check, check, idempotency_key, wait_s))
         return self._session.check_blocking(check, idempotency_key)

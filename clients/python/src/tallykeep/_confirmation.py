@@ -14,9 +14,9 @@ async def confirm(session: Session, id: str) -> int:
     try:
         return await renew_or_readmit(session, id)
     except OutageError as error:
-        if session.settings.fallback == "deny":
+        if session.settings.fallback != "allow":
             raise _deny_for_now(id, error) from error
-        session.fallback.warn(error)
+        session.fallback.warn(error, "started a queued job without confirming its reservation")
         return 0
     except RequestError as error:
         if error.code == "reservation_settled":

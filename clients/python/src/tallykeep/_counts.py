@@ -28,7 +28,7 @@ class _Count(NamedTuple):
 
 
 class Rule:
-    """The counting rule for one limit of one type."""
+    """The counting rule for one unmetered limit of one type."""
 
     def __init__(self, type: str | None, limit: Mapping[str, Any], ttl_ms: int) -> None:
         algorithm = limit.get("algorithm")
@@ -36,8 +36,9 @@ class Rule:
         days = _PERIOD_DAYS.get(limit.get("period", ""), 1)
         window_ms = limit.get("windowMs") or days * 86_400_000
         self.name: str | None = limit.get("name")
-        self.is_metered = bool(limit.get("metered"))
-        self.key = (type, self.name, self.is_metered, identify_window(limit))
+        self.time_zone: str = limit.get("timeZone") or "UTC"
+        # A window continues if only its time zone changes.
+        self.key: tuple[Any, ...] = (type, self.name, identify_window({**limit, "timeZone": None}))
         self.is_bucket = algorithm == "token-bucket"
         self.is_concurrency = algorithm == "concurrency"
         self.window_ms: int = ttl_ms if self.is_concurrency else window_ms
@@ -125,9 +126,13 @@ class Counts:
         """Counts all claims, or none. Returns the decision for each, and the counted claims."""
         self._sweep(now_ms)
         changed: dict[tuple[Any, int], _Count] = {}
+        zones: dict[tuple[Any, str], str] = {}
         steps = []
         for claim in claims:
             rule = claim.rule
+            # Limits in two time zones in one request keep two counts.
+            if zones.setdefault((rule.key, claim.identifier), rule.time_zone) != rule.time_zone:
+                rule.key += (rule.time_zone,)
             slot, found = self._find(claim, now_ms, len(changed))
             before = rule.add(found, 0, now_ms)
             current = changed.get((rule.key, slot or 0), before)
@@ -168,10 +173,10 @@ class Counts:
             self._put(rule.key, counted.slot, rule.keep_slots(count, now_ms))
 
     def reset(self, type: str | None, identifier: str, name: str | None) -> None:
-        """Deletes the identifier's own unmetered counters, or only those of the limit ``name``."""
+        """Deletes the identifier's own counters, or only those of the limit ``name``."""
         slot = self._hash(identifier)
         for key, table in self._tables.items():
-            if key[0] == type and name in (None, key[1]) and not key[2] and table.pop(slot, None):
+            if key[0] == type and name in (None, key[1]) and table.pop(slot, None):
                 self._own -= 1
 
     def _hash(self, identifier: str) -> int:

@@ -4,29 +4,42 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from . import _loop
 from ._api import Json
 from ._checks import REQUESTS_MAX, Config, Cost, ValidCheck, explain_unknown_name, log_invalid_cost
 from ._counts import Claim, CountedClaim, Counts, Rule
+from ._network import list_spellings
+from ._policies import Policies, Stage
 from ._reports import Reports, logger
 from ._settings import Settings
 from ._throttled_log import ThrottledLog
 from .errors import RequestError
 from .results import Decision, LimitDecision, Reason
 
-# Maximum number of cached policies and plans, and of identifiers with terms. The oldest is evicted.
-CACHED_MAX = 10_000
 # The longest wait that a denial states, because the cluster may be back at any moment.
 RETRY_MS_MAX = 1_000
 
-T = TypeVar("T")
-Stage = Mapping[str, Any]
+# What the outage's warning says about a check.
+_COUNTED = "allowed, and counted in this process"
+_UNCOUNTED = "allowed without a count"
+_EXHAUSTED = "denied by the count in this process"
+_BLOCKED = "denied because the identifier is blocked"
+_EXCLUDED = "denied because its limits cannot allow its cost"
+_METERED = "denied because its limit is metered"
+_BYPASSING = "denied because it has its own limits under a metered policy"
+_UNKNOWN = (
+    "denied because this client has not received its policy yet: "
+    "set fallback_limit to count such checks in this process"
+)
+_DENIED = "denied because the fallback is 'deny'"
+
 Decided = TypeVar("Decided", Decision, LimitDecision)
 
 
@@ -52,6 +65,8 @@ class Held(NamedTuple):
     work_limits: frozenset[str | None] = frozenset()
     """The limits that count the work, not the request: metered ones, and those named by a cost."""
     has_named_cost: bool = False
+    reserved_names: frozenset[str | None] = frozenset()
+    """The limits that are known to be reserved, if only with 0."""
 
 
 def read_clock() -> tuple[int, int]:
@@ -73,9 +88,7 @@ class Fallback:
     def __init__(self, settings: Settings, reports: Reports) -> None:
         self._reports = reports
         self._settings = settings
-        # The elements of `policies`: by type and plan, and by type and identifier.
-        self._policies: dict[tuple[str | None, str | None], Mapping[str, Any]] = {}
-        self._stages: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
+        self._policies = Policies()
         self._reset_state()
         _loop.reset_after_fork(self)
 
@@ -83,32 +96,23 @@ class Fallback:
         """Resets to empty counters and an unlocked lock."""
         self._lock = threading.Lock()
         self._counts = Counts()
-        self._log = ThrottledLog(logging.getLogger("tallykeep"), "checks without a decision")
+        self._logs: dict[str, ThrottledLog] = {}
 
-    def cache_policies(self, checks: Iterable[ValidCheck], policies: list[Json]) -> None:
-        """Caches the policies, plans and terms that the cluster applied to these checks."""
+    def cache_policies(
+        self, decided: Iterable[tuple[ValidCheck, Decision]], policies: list[Json]
+    ) -> None:
+        """Caches the policies, plans, terms and blocks that the cluster applied to these checks."""
         with self._lock:
-            for check in checks if self._stages else ():
-                if check.config is None:
-                    self._stages.pop((check.type, check.identifier), None)
-            listed: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
-            for one in policies:
-                if one.get("identifier") is None:
-                    _put_bounded(self._policies, (one["type"], one.get("plan")), one)
-                else:
-                    listed.setdefault((one["type"], one["identifier"]), []).append(one)
-            for key, stages in listed.items():
-                _put_bounded(self._stages, key, stages)
+            self._policies.update(decided, policies, sum(read_clock()))
 
-    def warn(self, reason: Exception) -> None:
-        """Logs that the cluster has returned no decision."""
-        effect = f"the fallback is {self._settings.fallback!r}"
-        if self._settings.fallback == "local" and self._settings.fallback_limits is None:
-            effect += (
-                ", which denies every check whose policy this client has not received yet: "
-                "set fallback_limit to count those in memory"
-            )
-        self._log.add(f"{reason} ({effect})")
+    def warn(self, reason: Exception, effect: str) -> None:
+        """Logs that the cluster has returned no decision. Each effect is throttled separately, so
+        that allowed checks do not hide denials.
+        """
+        log = self._logs.get(effect) or self._logs.setdefault(
+            effect, ThrottledLog(logging.getLogger("tallykeep"), "checks without a decision")
+        )
+        log.add(f"{reason} ({effect})")
 
     def decide(
         self,
@@ -125,34 +129,43 @@ class Fallback:
         Raises:
             RequestError: a concurrency limit was checked without a reservation.
         """
-        self.warn(reason)
         with self._lock:
-            now_ms, epoch_ms = read_clock()
+            wall_ms = sum(read_clock())
             defined = [self._find_defined_limits(one) for one in checks]
-            stages = [self._find_stage(one, now_ms + epoch_ms) for one in checks]
-            configs = map(self._find_applied_limits, checks, stages)
+            stages = [self._policies.find_stage(one, wall_ms) for one in checks]
+            configs = list(map(self._find_applied_limits, checks, stages))
             claims = [_build_claims(*one, ttl_ms or 0) for one in zip(checks, configs, strict=True)]
+            blocked_ms = max(self._policies.measure_block_ms(one, wall_ms) for one in checks)
+            refusal = self._explain_refusal(checks, configs)
         # This logs, and a log handler may call the client, so the lock must be free.
-        if waits_ms := {*map(self._rule_out, checks, defined, stages, claims)} - {0}:
+        waits_ms = {*map(self._rule_out, checks, defined, stages, claims)} - {0}
+        is_blocked = blocked_ms > 0 and self._settings.fallback != "allow"
+        if is_blocked:
+            waits_ms.add(None if blocked_ms == math.inf else RETRY_MS_MAX)
+        if waits_ms:
+            self.warn(reason, _BLOCKED if is_blocked else _EXCLUDED)
             return deny("outage", len(checks), None if None in waits_ms else RETRY_MS_MAX), None
-        flat = [claim for each in claims for claim in each or ()]
+        flat = [claim for each in claims for claim in each]
+        if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
+            message = "a concurrency limit needs a reservation: call reserve instead of check"
+            raise RequestError(message, status=400, code="reservation_required")
+        if refusal is not None:
+            self.warn(reason, refusal)
+            return deny("outage", len(checks), RETRY_MS_MAX), None
         with self._lock:
             now_ms, epoch_ms = read_clock()
-            if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
-                message = "a concurrency limit needs a reservation: call reserve instead of check"
-                raise RequestError(message, status=400, code="reservation_required")
-            if self._settings.fallback == "local" and None not in claims:
+            if self._settings.fallback == "local":
                 limits, claimed = self._counts.try_count(flat, now_ms, epoch_ms)
                 rest = iter(limits)
-                decided = [[next(rest) for _ in each or ()] for each in claims]
+                decided = [[next(rest) for _ in each] for each in claims]
                 results = [_combine_limits(each, now_ms + epoch_ms) for each in decided]
-            elif self._settings.fallback == "allow":
-                results, claimed = [_combine_limits([], now_ms + epoch_ms)] * len(checks), []
             else:
-                return deny("outage", len(checks), RETRY_MS_MAX), None
+                results, claimed = [_combine_limits([], now_ms + epoch_ms)] * len(checks), []
         decision = replace(_strictest(results), limits=(), results=tuple(results))
         if not decision.allowed:
+            self.warn(reason, _EXHAUSTED)
             return _shorten_denial(decision, now_ms + epoch_ms), None
+        self.warn(reason, _COUNTED if claimed else _UNCOUNTED)
         usage: list[CountedClaim | Usage] = [
             Usage(check, _list_metered(limits or ()), now_ms + epoch_ms, report_after)
             for check, limits in zip(checks, defined, strict=True)
@@ -172,7 +185,7 @@ class Fallback:
         """
         if isinstance(cost, dict) and held.names is not None and not cost.keys() <= held.names:
             names = [name for name in cost if name not in held.names]
-            message = f"the cost names {names}: reserve each limit that it names, if only with 0"
+            message = f"the cost names {names}: name reserved limits, or metered ones of one check"
             error = RequestError(message, status=400, code="unknown_limit")
             error._unknown_limits = names
             raise error
@@ -180,12 +193,14 @@ class Fallback:
             message = "the cost must name its limits, which were reserved with different costs"
             raise RequestError(message, status=400, code="invalid_field")
         is_work_cost = isinstance(cost, int) and cost > 0 and held.has_named_cost
-        if isinstance(cost, dict) and held.names is None:
-            _log_unreserved([one.check for one in held.entries if isinstance(one, Usage)], cost)
+        if isinstance(cost, dict):
+            unreserved = {name: cost[name] for name in cost if name not in held.reserved_names}
+            usages = [one for one in held.entries if isinstance(one, Usage)]
+            self._report_unreserved(usages, unreserved)
         while held.entries:
             entry = held.entries.pop()
             if isinstance(entry, Usage):
-                self._report(entry, cost, failed=failed)
+                self._report_reserved(entry, cost, failed=failed)
                 continue
             rule = entry.claim.rule
             default = 0 if failed and rule.name in held.work_limits else entry.claim.cost
@@ -195,12 +210,30 @@ class Fallback:
             with self._lock:
                 self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
 
-    def _report(self, usage: Usage, cost: Cost | None, *, failed: bool) -> None:
+    def _report_reserved(self, usage: Usage, cost: Cost | None, *, failed: bool) -> None:
         check, billed = usage.check, _find_billed_cost(usage, cost, failed=failed)
         # Names that only the commit has stated may be wrong, unless the policy is cached.
         estimate = check.cost if isinstance(check.cost, int) and not failed else 0
-        estimate = estimate if isinstance(billed, dict) else 0
-        charge = partial(self._reports.charge, check, billed, usage.time_ms, estimate)
+        self._report(usage, billed, estimate if isinstance(billed, dict) else 0)
+
+    def _report_unreserved(self, usages: list[Usage], cost: dict[str, int]) -> None:
+        """Bills each limit to the one check that can have it. Each gets a charge of its own, so
+        that the cluster bills the others even if it does not know one name.
+        """
+        # If its policy is unknown, a check with a plain number counts as having reserved any name.
+        if not usages or any(not one.names and isinstance(one.check.cost, int) for one in usages):
+            return
+        for name, count in cost.items():
+            owners = [one for one in usages if name in one.names or not one.names]
+            if len(owners) == 1:
+                self._report(owners[0], {name: count}, 0)
+            else:
+                message = "for %r of the type %r, did not bill %s, which several checks may have"
+                check = usages[0].check
+                logger.error(message, check.identifier, check.type, {name: count})
+
+    def _report(self, usage: Usage, billed: Cost, estimate: int) -> None:
+        charge = partial(self._reports.charge, usage.check, billed, usage.time_ms, estimate)
         if usage.after is None:
             charge()
         else:
@@ -215,12 +248,30 @@ class Fallback:
         return held.ttl_ms
 
     def reset(self, type: str | None, identifier: str, name: str | None) -> None:
-        """Deletes the unmetered counters of an identifier, or only those of the limit ``name``."""
+        """Deletes the counters of an identifier, or only those of the limit ``name``."""
         with self._lock:
-            self._counts.reset(type, identifier, name)
+            for spelling in [identifier] if type is None else list_spellings(identifier):
+                self._counts.reset(type, spelling, name)
+
+    def _explain_refusal(
+        self, checks: Sequence[ValidCheck], configs: list[Config | None]
+    ) -> str | None:
+        """Returns why the checks must wait for the cluster, or None if they may be decided here."""
+        if self._settings.fallback != "local":
+            return _DENIED if self._settings.fallback == "deny" else None
+        for check, config in zip(checks, configs, strict=True):
+            policy = self._policies.find_limits(check.type) or ()
+            if check.config is not None and _list_metered(policy):
+                return _BYPASSING
+            # The cached terms or plan may be older than the policy, and so lack a new cap.
+            if _consults_bounded_limit(check, config or ()) or _consults_bounded_limit(
+                check, policy
+            ):
+                return _METERED
+        return _UNKNOWN if None in configs else None
 
     def _rule_out(
-        self, check: ValidCheck, defined: Config | None, stage: Stage, claims: list[Claim] | None
+        self, check: ValidCheck, defined: Config | None, stage: Stage, claims: list[Claim]
     ) -> int | None:
         """Returns 0 if the limits could allow the check. Otherwise returns its retry time in
         milliseconds, which is None unless the limits are only a guess or are about to change.
@@ -231,10 +282,8 @@ class Fallback:
             log_invalid_cost([check], problem + source)
             return None if defined else RETRY_MS_MAX
         allows_all = self._settings.fallback == "allow"
-        for rule, _, cost in claims or ():
-            # Credits may cover a cost above a metered limit. A block is a limit of 0.
-            is_excluded = cost > rule.capacity if rule.capacity else not allows_all
-            if is_excluded and not rule.is_metered:
+        for rule, _, cost in claims:
+            if cost > rule.capacity if rule.capacity else not allows_all:
                 if rule.capacity:
                     log_invalid_cost([check], _explain_excess(check, rule, cost) + source)
                 return None if defined and "expiresTime" not in stage else RETRY_MS_MAX
@@ -244,17 +293,12 @@ class Fallback:
         """Returns the check's own limits, or else those of its policy if that is cached. Terms
         change neither their names nor which of them are metered.
         """
-        return check.config or self._policies.get((check.type, None), {}).get("limits")
-
-    def _find_stage(self, check: ValidCheck, wall_ms: int) -> Stage:
-        """Returns the terms that apply to a check. They are empty if none are cached."""
-        stages = () if check.config else self._stages.get((check.type, check.identifier), ())
-        return next((one for one in stages if wall_ms < one.get("expiresTime", math.inf)), {})
+        return check.config or self._policies.find_limits(check.type)
 
     def _find_applied_limits(self, check: ValidCheck, stage: Stage) -> Config | None:
         """Returns the limits that decide a check, or None if they are unknown."""
-        plan = self._policies.get((check.type, stage.get("plan")), {})
-        limits = check.config or stage.get("limits") or plan.get("limits")
+        plan = self._policies.find_limits(check.type, stage.get("plan"))
+        limits = check.config or stage.get("limits") or plan
         return limits or self._find_defined_limits(check) or self._settings.fallback_limits
 
 
@@ -266,14 +310,12 @@ def _explain_excess(check: ValidCheck, rule: Rule, cost: int) -> str:
     return f"{problem}. A number applies to every limit: to apply it to one, pass {{name: cost}}"
 
 
-def _build_claims(check: ValidCheck, config: Config | None, ttl_ms: int) -> list[Claim] | None:
-    """Returns a check's claim for each enforced limit, or None if the limits are unknown."""
+def _build_claims(check: ValidCheck, config: Config | None, ttl_ms: int) -> list[Claim]:
+    """Returns a check's claim for each limit that is neither soft nor metered."""
     if config is None or check.cost is None:
-        return None
-    rules = [Rule(check.type, limit, ttl_ms) for limit in config if not limit.get("soft")]
-    if isinstance(check.cost, dict):
-        consulted = _list_consulted(check.cost, _list_metered(config))
-        rules = [rule for rule in rules if not rule.is_metered or rule.name in consulted]
+        return []
+    counted = [limit for limit in config if not limit.get("soft") and not limit.get("metered")]
+    rules = [Rule(check.type, limit, ttl_ms) for limit in counted]
     return [Claim(rule, check.identifier, rule.cost_for_limit(check.cost)) for rule in rules]
 
 
@@ -281,8 +323,18 @@ def _list_metered(config: Config) -> list[str]:
     return [limit["name"] for limit in config if limit.get("metered")]
 
 
+def _consults_bounded_limit(check: ValidCheck, config: Config) -> bool:
+    """Returns true if a metered limit could deny the check. The cluster lists such a limit as soft
+    only if no cap can apply to it.
+    """
+    consulted = _list_consulted(check.cost, _list_metered(config))
+    return any(limit.get("name") in consulted and not limit.get("soft") for limit in config)
+
+
 # Rules 5 and 6 of docs/reference/counting.md.
-def _list_consulted(cost: dict[str, int], metered: list[str]) -> list[str]:
+def _list_consulted(cost: Cost | None, metered: list[str]) -> list[str]:
+    if not isinstance(cost, dict):
+        return metered
     named = [name for name in metered if name in cost]
     return [name for name in named if cost[name]] or named
 
@@ -307,21 +359,17 @@ def _build_held(
                 names.add(name)
                 work_limits.add(limit["name"])
                 metered_costs.add(cost)
-    known_names = None if None in defined else names
+    owners = Counter(name for limits in defined for name in _list_metered(limits or ()))
+    unique = {name for name, count in owners.items() if count == 1}
     return Held(
-        entries, known_names, len(metered_costs) > 1, ttl_ms, frozenset(work_limits), has_named_cost
+        entries,
+        None if None in defined else names | unique,
+        len(metered_costs) > 1,
+        ttl_ms,
+        frozenset(work_limits),
+        has_named_cost,
+        frozenset(names | work_limits),
     )
-
-
-def _log_unreserved(checks: list[ValidCheck], cost: dict[str, int]) -> None:
-    """Logs the part of a cost that no check can bill, because each has reserved other names."""
-    for check in checks:
-        if not isinstance(check.cost, dict):
-            return
-        cost = {name: count for name, count in cost.items() if name not in check.cost}
-    if checks and cost:
-        message = "for %r of the type %r, will bill only the reserved limits, and not %s"
-        logger.error(message, checks[0].identifier, checks[0].type, cost)
 
 
 # Rule 13 of docs/reference/counting.md.
@@ -337,12 +385,6 @@ def _find_billed_cost(usage: Usage, cost: Cost | None, *, failed: bool) -> Cost:
     # A commit of several checks may also name limits that only the other checks reserved.
     actual = reserved | cost if isinstance(cost, dict) else dict.fromkeys(reserved, cost)
     return {name: actual[name] for name in usage.names or reserved if name in reserved}
-
-
-def _put_bounded(cache: dict[T, Any], key: T, value: object) -> None:
-    cache[key] = value
-    if len(cache) > CACHED_MAX:
-        del cache[next(iter(cache))]
 
 
 def _combine_limits(limits: list[LimitDecision], wall_ms: int) -> Decision:

@@ -31,3 +31,10 @@ def network_of(address: str | None, prefix_length: int = 64) -> str:
     network = int(parsed) >> host_bits << host_bits
     groups = [f"{network >> shift & 0xFFFF:x}" for shift in (112, 96, 80, 64)]
     return f"{':'.join(groups)}::/{prefix_length}"
+
+
+def list_spellings(identifier: str) -> set[str]:
+    """Returns an identifier and, for an address or a network, its :func:`network_of`."""
+    network = re.fullmatch("(.*:.*)/([1-9]|[1-5][0-9]|6[0-4])", identifier)
+    counted = network_of(network[1], int(network[2])) if network else network_of(identifier)
+    return {identifier} if counted == "unknown" else {identifier, counted}

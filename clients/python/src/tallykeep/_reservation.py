@@ -36,7 +36,7 @@ class AsyncReservation:
     event loop is not blocked. It commits at the end of the block, unless the block has settled it.
     If the block raises or is cancelled, metered limits and those that the reserved ``cost`` names
     count 0, unless :meth:`record` has set their cost. That commit never raises. If its cost is
-    rejected, it is repeated without the names that were not reserved, or else without a cost. What
+    rejected, it is repeated without the rejected names, or else without a cost. What
     cannot be billed is written to the logger ``tallykeep.usage``. A block of a handle from
     :meth:`AsyncClient.reservation` commits only on success.
 
@@ -83,12 +83,13 @@ class AsyncReservation:
         Args:
             cost: 0 to 2^53-1, or a number for each limit name, such as ``{"tokens": 1800}``.
                 Omitted limits have their recorded cost, or else their reserved cost. A metered
-                limit is billed only if it was reserved, if only with 0. If the reserved cost named
-                limits, a number above 0 applies only to those and to metered limits.
+                limit that was not reserved may be named too, if only one check has it. A number
+                bills only the metered limits that were reserved. If the reserved cost named limits,
+                a number above 0 applies only to those.
 
         Raises:
             RequestError: the reservation was released, or committed with a different cost (409
-                ``reservation_settled``), ``cost`` names a limit that was not reserved (400
+                ``reservation_settled``), ``cost`` names a limit that it cannot bill (400
                 ``unknown_limit``), or the id is unknown (404 ``unknown_reservation``). An id
                 becomes unknown five minutes after its settlement, so it may be billed already. In
                 a block from an id, another run's earlier commit is not an error.

@@ -29,7 +29,7 @@ class TallykeepError(Exception):
     _in_doubt = False
     # Internal: the id of the reservation that an earlier attempt has made, if it has expired.
     _expired_reservation: str | None = None
-    # Internal: the names in a commit's cost that were not reserved, if they are known.
+    # Internal: the names in a commit's cost that cannot be billed, if they are known.
     _unknown_limits: Collection[str] = ()
 
     def __init__(

@@ -1,0 +1,205 @@
+"""Tests that the default fallback gives away nothing that is billed or blocked."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from conftest import Connect
+from tallykeep import Check, Limit, _fallback, _policies
+from tallykeep_testing.fake import ALLOWED, ReceivedRequest, Reply, grant, list_items
+from tallykeep_testing.fixtures import Nodes
+from tallykeep_testing.ports import dead_endpoint
+from test_billing import RATE, metered_limit
+from test_fallback import FAULTS, HOUR_MS, LIMIT
+
+# The client must not rely on the cluster listing 0 requests.
+HARD = metered_limit("hard", 1_000)
+SOFT = metered_limit("soft", 0) | {"soft": True}
+POLICIES = [{"type": "paid", "limits": [RATE, HARD, SOFT]}, {"type": "free", "limits": [RATE]}]
+BLOCKED = {**ALLOWED, "status": 429, "allowed": False, "reason": "blocked"}
+# Unlike an outage, a full quota does not make later checks bypass the node.
+FULL = FAULTS["quota"]
+
+
+def respond(*, policies: Any = None, **fields: Any) -> Any:
+    """Returns a handler that gives each item of a batch a result with these fields."""
+
+    def handle(reply: Reply, request: ReceivedRequest) -> None:
+        (items,) = json.loads(request.body).values()
+        results = [{"status": 200, **ALLOWED, **fields} for _ in items]
+        reply.json(200, {"results": results} | ({"policies": policies} if policies else {}))
+
+    return handle
+
+
+def test_outage_denies_a_request_that_consults_a_bounded_metered_limit_and_counts_nothing(
+    connect: Connect, nodes: Nodes
+) -> None:
+    (node,) = nodes(respond(policies=POLICIES))
+    client = connect([node.endpoint], timeout_s=60)
+    client.check("a", "paid")
+    node.handler = FAULTS["disk"]
+    for cost in (0, 1, {"hard": 0}, {"hard": 1, "soft": 1}, {"hard": 0, "soft": 0}):
+        both = [Check("a", "free"), Check("a", "paid", cost=cost)]
+        for denial in (
+            client.check("a", "paid", cost=cost),
+            client.reserve("a", "paid", cost=cost).decision,
+            client.check_all(both),
+            client.reserve_all(both).decision,
+        ):
+            assert (denial.allowed, denial.reason, denial.retry_after_ms) == (0, "outage", 1_000)
+    assert client.check("a", "free").remaining == 39
+    unconsulted = [{"rate": 1}, {"soft": 0}, {"soft": 5, "hard": 0}]
+    assert [client.check("a", "paid", cost=cost).remaining for cost in unconsulted] == [39, 38, 37]
+
+
+def test_new_cap_in_the_cached_policy_overrules_the_older_terms_of_a_customer(
+    connect: Connect, nodes: Nodes
+) -> None:
+    uncapped = {"type": "paid", "limits": [SOFT]}
+    (node,) = nodes(respond(policies=[uncapped, uncapped | {"identifier": "a"}]))
+    client = connect([node.endpoint], timeout_s=60)
+    client.check("a", "paid")
+    node.handler = respond(policies=[uncapped | {"limits": [metered_limit("soft", 0)]}])
+    client.check("b", "paid")
+    node.handler = FULL
+    assert not client.check("a", "paid")
+
+
+@pytest.mark.parametrize("fallback", ["local", "allow"])
+def test_outage_denies_own_limits_under_a_metered_policy_unless_the_fallback_is_allow(
+    connect: Connect, nodes: Nodes, fallback: str
+) -> None:
+    (node,) = nodes(respond(policies=[{"type": "paid", "limits": [SOFT]}, POLICIES[1]]))
+    client = connect([node.endpoint], timeout_s=60, fallback=fallback)
+    client.check("a", "paid")
+    node.handler = FAULTS["disk"]
+    for call in (client.check, client.reserve):
+        assert bool(call("a", "paid", **LIMIT)) == (fallback == "allow")
+        assert call("a", "free", **LIMIT)
+
+
+def test_only_a_plain_check_with_its_own_limits_and_a_type_is_strict(
+    connect: Connect, nodes: Nodes
+) -> None:
+    (node,) = nodes(grant)
+    client = connect([node.endpoint], timeout_s=60)
+    client.check("a", "t", **LIMIT)
+    client.check("a", "t", **LIMIT, idempotency_key="k")
+    assert [check.get("strict") for check in list_items(node, "checks")] == [True, True]
+    node.requests.clear()
+    client.check("a", "t")
+    client.check("a", **LIMIT)
+    client.charge("a", "t", **LIMIT)
+    client.reserve("a", "t", **LIMIT)
+    node.handler = FAULTS["disk"]
+    client.check_all([Check("a", "t", **LIMIT)])
+    assert len(node.requests) == 5
+    assert not any(b"strict" in request.body for request in node.requests)
+
+
+@pytest.mark.parametrize("source", ["policy", "own limits", "reservation", "stage"])
+def test_block_that_the_client_has_seen_denies_own_limits_until_it_expires(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    monkeypatch.setattr(_fallback, "read_clock", lambda: (0, 0))
+    stage = {"type": "t", "identifier": "a", "limits": [{"requests": 0, "windowMs": 1_000}]}
+    (node,) = nodes(respond(**BLOCKED, retryAfterMs=5_000))
+    if source == "stage":
+        node.handler = respond(policies=[stage | {"expiresTime": 5_000}])
+    client = connect([node.endpoint], timeout_s=60)
+    call = client.reserve if source == "reservation" else client.check
+    call("a", "t", **({} if source in ("policy", "stage") else LIMIT))
+    node.handler = FAULTS["disk"]
+    for denial in (client.check("a", "t", **LIMIT), client.reserve("a", "t", **LIMIT).decision):
+        assert (denial.allowed, denial.reason, denial.retry_after_ms) == (False, "outage", 1_000)
+    assert client.check("b", "t", **LIMIT)
+    assert client.check("a", "other", **LIMIT)
+    monkeypatch.setattr(_fallback, "read_clock", lambda: (5_000, 0))
+    assert client.check("a", "t", **LIMIT).remaining == 2
+
+
+def test_cached_block_ends_when_the_cluster_allows_a_check_but_not_a_charge(
+    connect: Connect, nodes: Nodes
+) -> None:
+    (node,) = nodes(grant)
+    client = connect([node.endpoint], timeout_s=60)
+
+    def list_blocked() -> list[str]:
+        node.handler = FULL
+        decisions = {name: client.check(name, "t", **LIMIT, cost=0) for name in "ab"}
+        assert all(one.retry_after_ms is None for one in decisions.values())
+        return [name for name in decisions if not decisions[name]]
+
+    def decide_atomically(*results: Any) -> None:
+        node.handler = lambda reply, _: reply.json(429, BLOCKED | {"results": results})
+        client.check_all([Check(name, "t", **LIMIT) for name in "ab"])
+
+    allowed = {"status": 200, **ALLOWED}
+    decide_atomically(BLOCKED, allowed)
+    assert list_blocked() == ["a"]
+    decide_atomically(allowed, BLOCKED)
+    assert list_blocked() == ["b"]
+    node.handler = grant
+    client.charge("b", "t", **LIMIT)
+    assert list_blocked() == ["b"]
+    node.handler = grant
+    client.check("b", "t", **LIMIT)
+    assert list_blocked() == []
+
+
+@pytest.mark.parametrize(("fallback", "allowed"), [("local", [1, 0, 0]), ("allow", [1, 1, 1])])
+def test_client_caches_a_bounded_number_of_blocks_which_the_fallback_allow_ignores(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, fallback: str, allowed: Any
+) -> None:
+    monkeypatch.setattr(_policies, "CACHED_MAX", 2)
+    (node,) = nodes(respond(**BLOCKED))
+    client = connect([node.endpoint], timeout_s=60, fallback=fallback)
+    assert not any(client.check(name, "t", **LIMIT) for name in "abc")
+    node.handler = FULL
+    assert [client.check(name, "t", **LIMIT).allowed for name in "abc"] == allowed
+
+
+def test_local_count_continues_in_a_new_time_zone_but_two_zones_in_a_check_keep_two_counts(
+    connect: Connect,
+) -> None:
+    client = connect([dead_endpoint()])
+    limits = [Limit(2, period="day", time_zone=f"Europe/{one}") for one in ("Rome", "Oslo", "Riga")]
+    assert [client.check("a", limits=[limit]).allowed for limit in limits] == [True, True, False]
+    assert [client.check("b", limits=limits).allowed for _ in range(3)] == [True, True, False]
+
+
+def test_outage_warning_says_what_happened_to_the_check_and_is_throttled_for_each_outcome(
+    connect: Connect,
+    nodes: Nodes,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("tallykeep._throttled_log.QUIET_S", 3_600)
+    (node,) = nodes(respond(**BLOCKED, policies=POLICIES))
+    client = connect([node.endpoint], timeout_s=60)
+    client.check("banned", "free")
+    node.handler = FULL
+    once = Limit(1, HOUR_MS)
+    cases: list[tuple[Any, str, str, Any, str]] = [
+        (client, "a", "t", [once], "(allowed, and counted in this process)"),
+        (client, "a", "t", [once], "(denied by the count in this process)"),
+        (client, "a", "paid", None, "(denied because its limit is metered)"),
+        (client, "a", "paid", [once], "its own limits under a metered policy)"),
+        (client, "banned", "free", None, "(denied because the identifier is blocked)"),
+        (client, "a", "t", None, "policy yet: set fallback_limit"),
+        (connect([node.endpoint], fallback="allow"), "a", "t", [once], "(allowed without a count)"),
+        (connect([node.endpoint], fallback="deny"), "a", "t", None, "the fallback is 'deny')"),
+    ]
+    for caller, name, type, limits, text in cases:
+        caplog.clear()
+        assert caller.check(name, type, limits=limits).allowed == text.startswith("(allowed")
+        (line,) = caplog.messages
+        assert text in line
+        assert ("fallback_limit" in line) == ("fallback_limit" in text)
+    caplog.clear()
+    assert [client.check("b", "t", limits=[once]).allowed for _ in range(2)] == [True, False]
+    assert caplog.messages == []
