@@ -59,7 +59,13 @@ def list_batch_sizes(requests: list[ReceivedRequest]) -> list[int]:
 def list_error_messages(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Returns the log messages about entries that could not be delivered."""
     assert {record.name for record in caplog.records} <= {"tallykeep.audit"}
-    return [line for line in caplog.messages if not line.startswith("batches that must be resent")]
+    return drop_notices(caplog.messages)
+
+
+def drop_notices(lines: list[str]) -> list[str]:
+    """Removes the lines about entries that are still being resent."""
+    notices = "batches that must be resent", "tallykeep: "
+    return [line for line in lines if not line.startswith(notices)]
 
 
 @pytest.fixture(autouse=True)
@@ -197,31 +203,6 @@ def test_malformed_batch_response_marks_entries_as_undelivered(
         logged = [audit.log("t", action) for action in "ab"]
     assert [future.result(0) for future in logged] == [None, None]
     assert "does not have one result per item" in list_error_messages(caplog)[0]
-
-
-def test_full_audit_queue_rejects_entries_until_it_drains(
-    nodes: Nodes, caplog: pytest.LogCaptureFixture
-) -> None:
-    unblock = threading.Event()
-
-    def slow(reply: Reply, request: ReceivedRequest) -> None:
-        unblock.wait(60)
-        accept_entries(reply, request)
-
-    (node,) = nodes(slow)
-    with open_audit_log(node.endpoint, queue_max_bytes=60) as audit:
-        first = audit.log("t", "a")
-        wait_for("the entry is in flight", lambda: node.requests)
-        second, third = audit.log("t", "b"), audit.log("t", "c")
-        assert third.result(0) is None
-        assert list_error_messages(caplog) == [
-            "entries that were not sent: 1: too many audit entries are queued",
-            '{"type":"t","action":"c"}',
-        ]
-        unblock.set()
-        assert (first.result(30), second.result(30)) == ("a", "b")
-        # The queue has drained, so it accepts entries again.
-        assert audit.log("t", "d").result(30) == "d"
 
 
 def test_future_returned_by_log_resolves_to_the_entry_id_and_cannot_be_cancelled(

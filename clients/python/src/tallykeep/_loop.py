@@ -153,6 +153,13 @@ def run(coroutine: Coroutine[Any, Any, T], *, is_cancellable: bool = True) -> T:
             future.cancel()
 
 
+def can_block() -> bool:
+    """Returns false if the caller runs on an event loop: that of asyncio, or gevent's hub."""
+    hub = sys.modules.get("gevent.hub")
+    is_in_hub = hub is not None and isinstance(hub.getcurrent(), hub.Hub)
+    return asyncio._get_running_loop() is None and not is_in_hub
+
+
 def _after_fork_in_child() -> None:
     global _lock, _loop, _thread
     _lock = threading.RLock()

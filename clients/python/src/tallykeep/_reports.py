@@ -16,14 +16,19 @@ from ._api import BatchRequest, Json, Request, Reserved, Settlement
 from ._checks import Cost, ValidCheck
 from ._entry import to_json
 from ._nodes import KEY_TTL_MARGIN_S
+from ._pending import PendingLog
 from ._throttled_log import ThrottledLog
 from .errors import OutageError, RequestError, TallykeepError
 
 logger = logging.getLogger("tallykeep.usage")
+_pending_charges = PendingLog(logger, "charge", "charges")
+_pending_commits = PendingLog(logger, "commit", "commits")
 
 # How long an unacknowledged request is resent, if only its idempotency key makes that safe.
 RESEND_S = 300.0
 RESEND_PAUSE_S = 1.0
+# How often the usage that is not delivered yet is written to the log.
+MARK_S = 2.0
 SUMS_MAX = 100_000
 SETTLEMENTS_MAX = 100_000
 UNACKNOWLEDGED_BATCHES_MAX = 100
@@ -123,7 +128,14 @@ def _describe_rejected(commit: Settlement) -> str:
 
 
 def _encode_charge(charge: Json) -> bytes:
-    return to_json({name: value for name, value in charge.items() if name != "estimate"})
+    return to_json({name: charge[name] for name in ("type", "identifier", "cost", "time")})
+
+
+def _add_costs(old: Any, new: Any) -> Any:
+    """Adds two numbers, or two costs with the same names. None stands for no cost."""
+    if old is None or new is None:
+        return new if old is None else old
+    return {name: old[name] + new[name] for name in new} if isinstance(new, dict) else old + new
 
 
 def has_expired(result: object) -> TypeGuard[RequestError]:
@@ -188,7 +200,8 @@ class Reports:
         if any(cost.values()) if isinstance(cost, dict) else cost:
             second_ms = time_ms - time_ms % 1000
             charge: Json = {"type": check.type, "identifier": check.identifier, "cost": cost}
-            charge |= {"time": second_ms, "estimate": estimate}
+            # `unmarked` is the part of the cost that no line has marked as pending yet.
+            charge |= {"time": second_ms, "estimate": estimate, "unmarked": cost}
             if in_doubt:
                 self._give_up(charge, "its call got no decision", in_doubt=True)
                 return
@@ -211,8 +224,11 @@ class Reports:
             log_unsettled(settlement, "too many settlements are queued")
         else:
             self.loop = _loop.start()
+            if isinstance(error, OutageError):
+                self._mark_commit(settlement)
             self._settling[settlement.id] = settlement
             self.loop.call_soon_threadsafe(self._start_settling)
+            _pending_commits.write()
 
     def release_unacknowledged_batch(
         self, request: BatchRequest[Reserved], deadline_s: float
@@ -259,8 +275,12 @@ class Reports:
             # An attempt may be in flight.
             settlement.in_doubt = True
             log_unsettled(settlement, reason)
+            _pending_commits.unmark((self, settlement.id))
         for reservations in list(self._unacknowledged.values()):
             _abandon_reservations(reservations, reason)
+        _pending_charges.unmark(self)
+        _pending_charges.write()
+        _pending_commits.write()
 
     async def close(self) -> None:
         """Makes a last attempt, and logs what remains. Must run on ``loop`` if that is set."""
@@ -278,9 +298,8 @@ class Reports:
         names = frozenset(cost if isinstance(cost, dict) else ())
         key = charge["type"], charge["identifier"], charge["time"], names
         if total := self._sums.get(key):
-            old = total["cost"]
-            total["cost"] = {one: old[one] + cost[one] for one in cost} if names else old + cost
-            total["estimate"] += charge["estimate"]
+            for field in ("cost", "estimate", "unmarked"):
+                total[field] = _add_costs(total[field], charge[field])
         elif len(self._sums) < SUMS_MAX:
             self._sums[key] = charge
         else:
@@ -289,7 +308,22 @@ class Reports:
             self._is_draining = True
             self._spawn(self._drain())
 
+    async def _mark_charges(self) -> None:
+        while True:
+            await asyncio.sleep(MARK_S)
+            for charge in [*self._sending, *self._sums.values()]:
+                if (cost := charge["unmarked"]) is not None:
+                    charge["unmarked"] = None
+                    _pending_charges.mark(self, _encode_charge(charge | {"cost": cost}))
+            _pending_charges.write()
+
+    def _mark_commit(self, settlement: Settlement) -> None:
+        if settlement.action == "commit" and not settlement.is_marked:
+            settlement.is_marked = True
+            _pending_commits.mark((self, settlement.id), settlement.json)
+
     async def _drain(self) -> None:
+        marking = asyncio.create_task(self._mark_charges())
         while self._sums:
             # The last attempt must begin after `close`, because the outage may have ended by then.
             is_last = self._is_closing
@@ -306,6 +340,9 @@ class Reports:
                 while self._sums:
                     self._give_up(self._sums.popitem()[1], error)
         self._is_draining = False
+        marking.cancel()
+        _pending_charges.unmark(self)
+        _pending_charges.write()
 
     async def _send(self, batch: list[dict[str, Any]]) -> None:
         request = _api.charge_batch([_encode_charge(charge) for charge in batch], None)
@@ -329,7 +366,7 @@ class Reports:
             if is_misnamed and (estimate := charge["estimate"]):
                 message = "did not bill %s, and will bill the reserved cost %d instead: %s"
                 logger.error(message, _encode_charge(charge).decode(), estimate, result)
-                self._add(charge | {"cost": estimate, "estimate": 0})
+                self._add(charge | {"cost": estimate, "estimate": 0, "unmarked": estimate})
             elif isinstance(result, Exception):
                 self._give_up(charge, result, in_doubt=request.in_doubt or _is_in_doubt(result))
 
@@ -375,9 +412,13 @@ class Reports:
                 if isinstance(result, OutageError) and not self._is_closing:
                     settlement.in_doubt |= result._in_doubt
                     self._settling[settlement.id] = settlement
+                    self._mark_commit(settlement)
                     must_pause = True
-                elif isinstance(result, Exception) and not is_billed:
+                    continue
+                if isinstance(result, Exception) and not is_billed:
                     log_unsettled(settlement, result)
+                _pending_commits.unmark((self, settlement.id))
+            _pending_commits.write()
             if must_pause:
                 await asyncio.sleep(RESEND_PAUSE_S)
         self._is_settling = False
