@@ -13,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from tallykeep import AuditLog, Client
+from tallykeep import Client
 from tallykeep_testing.fake import FakeNode, ReceivedRequest, Reply, list_items
 from tallykeep_testing.fixtures import Nodes, unique_name
 from tallykeep_testing.installed import InstalledCluster
