@@ -72,7 +72,14 @@ pub(super) fn resolve(
         let limits = Some(limits.clone());
         let set = |binding: &Binding| {
             let namespace = binding.namespace.id();
-            SetPolicy { namespace, type_: r#type.clone(), limits, revision: None, confirm: false }
+            SetPolicy {
+                namespace,
+                type_: r#type.clone(),
+                limits,
+                revision: None,
+                confirm: false,
+                author: None,
+            }
         };
         Ok(found.map(set))
     };

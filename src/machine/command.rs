@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::binary_layout;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limits, OnExpiry};
 use tallykeep_primitives::terms::{LimitChanges, TermsChange};
@@ -229,7 +230,9 @@ impl Check {
     /// Returns the check's type, if it has one.
     pub fn find_type(&self) -> Option<&str> {
         match &self.limits {
-            CheckLimits::Policy(type_) | CheckLimits::OwnWithType(_, type_) => Some(type_),
+            CheckLimits::Policy(type_)
+            | CheckLimits::OwnWithType(_, type_)
+            | CheckLimits::OwnUnlessMetered(_, type_) => Some(type_),
             CheckLimits::Own(_) => self.object.find_type(&self.identifier),
         }
     }
@@ -295,13 +298,17 @@ pub enum CheckLimits {
     Policy(String),
     /// Like [`Self::Own`], for a request that states a type which the limiter's name does not contain.
     OwnWithType(Limits, String),
+    /// Like [`Self::OwnWithType`], but the request is rejected if the type's policy has a metered limit, which would not bill it.
+    OwnUnlessMetered(Limits, String),
 }
 
 impl CheckLimits {
     /// Returns the limits, if they are given in the request itself.
     pub fn own(&self) -> Option<&Limits> {
         match self {
-            Self::Own(limits) | Self::OwnWithType(limits, _) => Some(limits),
+            Self::Own(limits)
+            | Self::OwnWithType(limits, _)
+            | Self::OwnUnlessMetered(limits, _) => Some(limits),
             Self::Policy(_) => None,
         }
     }
@@ -309,6 +316,7 @@ impl CheckLimits {
 
 /// A policy to store or remove.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct SetPolicy {
     /// The namespace of the policy's limiters.
     pub namespace: NamespaceId,
@@ -320,10 +328,15 @@ pub struct SetPolicy {
     pub revision: Option<u64>,
     /// Confirms the removal of a policy that is [in use](crate::PolicyUse).
     pub confirm: bool,
+    /// The name of the request's token, if clients need tokens.
+    pub author: Option<String>,
 }
+
+binary_layout!(SetPolicy { namespace, type_, limits, revision + author, confirm });
 
 /// A plan to store or remove.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct SetPlan {
     /// The namespace of the policy's limiters.
     pub namespace: NamespaceId,
@@ -333,7 +346,11 @@ pub struct SetPlan {
     pub name: String,
     /// How the plan changes the policy's limits; `None` removes the plan.
     pub limits: Option<LimitChanges>,
+    /// The name of the request's token, if clients need tokens.
+    pub author: Option<String>,
 }
+
+binary_layout!(SetPlan { namespace, type_, name, limits + author });
 
 /// The public keys with which a node signs the trees of audit shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

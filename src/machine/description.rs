@@ -8,7 +8,7 @@ use std::slice;
 use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::terms::LimitChanges;
 
-use super::cluster::version::{SINCE_0_4, SINCE_0_5};
+use super::cluster::version::{SINCE_0_4, SINCE_0_5, SINCE_0_6};
 use super::command::{
     Batch, Charge, Check, CheckLimits, Command, Operation, Refund, RefundScope, Settlement,
 };
@@ -74,11 +74,13 @@ impl Operation {
             Self::Refund(refund) => (1, Ration, Cell(&refund.object, &refund.identifier)),
             Self::Log(_) => (1, Reject, Entries(1)),
             Self::Import(import) => (1, Reject, Entries(import.entries.len())),
+            Self::SetPolicy(set) if set.author.is_some() => (SINCE_0_6, Ration, Other),
             Self::SetPolicy(set) => (find_limits_version(&set.limits), Ration, Other),
             Self::SetDomains(set) => {
                 let limits = set.policies.iter().map(|policy| &policy.limits);
                 (find_limits_version(limits), Ration, Other)
             }
+            Self::SetPlan(set) if set.author.is_some() => (SINCE_0_6, Ration, Other),
             Self::SetPlan(set) => {
                 (set.limits.as_ref().map_or(1, find_changes_version), Ration, Other)
             }
@@ -122,6 +124,7 @@ impl Operation {
             CheckLimits::Own(limits) => find_limits_version([limits]),
             CheckLimits::Policy(_) => 1,
             CheckLimits::OwnWithType(..) => SINCE_0_5,
+            CheckLimits::OwnUnlessMetered(..) => SINCE_0_6,
         });
         versions.fold(self.describe().version, u8::max)
     }

@@ -7,6 +7,7 @@
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
 //! | register (plan) | `"plan/"` ‖ policy's number ‖ name | 5 + 8 + n |
 //! | register (terms) | `"terms/"` ‖ policy's number ‖ identifier | 6 + 8 + n |
+//! | register (the counts of a policy's caps) | `"caps/"` ‖ policy's number | 5 + 8 |
 //! | register (the totals of a type's accounts) | `"type/"` ‖ namespace ‖ hash of the type | 5 + 8 + 8 |
 //! | register (watermark) | `"watermark"` ‖ namespace | 9 + 8 |
 //! | register (token) | `"token/"` ‖ id | 6 + 8 |
@@ -243,6 +244,11 @@ pub fn terms_key(policy: u64, identifier: &str) -> Vec<u8> {
 pub fn split_terms(key: &[u8]) -> Option<(u64, &str)> {
     let (policy, identifier) = key.strip_prefix(TERMS)?.split_first_chunk()?;
     Some((u64::from_be_bytes(*policy), std::str::from_utf8(identifier).ok()?))
+}
+
+/// Returns the key of the row that counts a policy's identifiers with caps: `"caps/" ‖ policy's number`.
+pub fn caps_key(policy: u64) -> Vec<u8> {
+    [&b"caps/"[..], &policy.to_be_bytes()].concat()
 }
 
 /// Returns the key of a client's number of open reservations: `"reservation/" ‖ client`.

@@ -54,7 +54,7 @@ pub use cluster::settings::*;
 pub use cluster::steady::SteadyMs;
 pub use cluster::token::{NewToken, StoredToken, Token, TokenId, TokenPurpose};
 pub use cluster::version::{
-    SINCE_0_4, SINCE_0_5, VERSION_MAX, VERSION_MIN, check_state_version, check_version,
+    SINCE_0_4, SINCE_0_5, SINCE_0_6, VERSION_MAX, VERSION_MIN, check_state_version, check_version,
 };
 pub use command::*;
 pub use description::LowDisk;
@@ -273,8 +273,12 @@ impl Operation {
     /// Applies the operation. A rejection is returned as its outcome.
     fn apply(&self, tx: &mut Transaction) -> io::Result<Outcome> {
         let result = match self {
-            Self::Check(check) => limiter::check(tx, check, CountMode::Checked)
-                .map(|checked| Outcome::Checked(checked.decision)),
+            Self::Check(check) => {
+                limiter::check(tx, check, CountMode::Checked).and_then(|checked| {
+                    billing::notify_denial(tx, check, &checked.decision)?;
+                    Ok(Outcome::Checked(checked.decision))
+                })
+            }
             Self::Charge(Charge { check, at_ms: Some(at_ms), author }) => {
                 billing::charge_late(tx, check, *at_ms, author.as_deref())
             }

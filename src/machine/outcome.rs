@@ -449,6 +449,8 @@ pub enum Rejection {
     PolicyInUse(PolicyUse),
     /// A refund's amount is a single number, but it would lower several metered limits.
     AmbiguousRefund,
+    /// A request brings its own limits, and its type's policy has a metered limit.
+    MeteredPolicy,
 }
 
 /// What depends on one or more policies. Their removal must be confirmed unless all counts are 0.

@@ -17,6 +17,7 @@ use super::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use super::cluster::session::SessionRecord;
 use super::cluster::token::{TokenRecord, TokenTotals};
 use super::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage, TypeTotals};
+use super::limits::caps::CapsRecord;
 use super::limits::limiter::Cell;
 use super::limits::plan::PlanRecord;
 use super::limits::policy::{PolicyRecord, PolicyTotals};
@@ -28,6 +29,7 @@ tallykeep_primitives::records! {
     Account = Format::new("the account of an identifier");
     ArchiveRecord = Format::new("the archive's record");
     BillingRecord = Format::new("the totals of accounts");
+    CapsRecord = Format::new("the counts of a policy's caps");
     Cell = Format::new("a limiter cell");
     Expiries = Format::new("the expiries of a feed");
     Extent = Format::new("an extent of a feed");

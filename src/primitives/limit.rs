@@ -291,6 +291,12 @@ impl Limit {
         counter_key(self) == counter_key(other)
     }
 
+    /// Returns true if this limit continues the open count of `old`. An unmetered limit does so even in another time zone.
+    pub fn continues_count(&self, old: &Self) -> bool {
+        let time_zone = if self.metered { &self.time_zone } else { &old.time_zone };
+        Self { time_zone: time_zone.clone(), ..self.clone() }.shares_counter(old)
+    }
+
     /// Returns the maximum number of requests that are admitted at once.
     pub fn capacity(&self) -> u64 {
         match self.algorithm {

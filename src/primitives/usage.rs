@@ -9,7 +9,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::bounds::REQUESTS_MAX;
-use crate::terms::Terms;
+use crate::limit::Limit;
+use crate::terms::{LimitChanges, Terms};
 
 /// The binding under which clients read the usage logs.
 pub const BINDING: &str = "tallykeep.usage";
@@ -27,7 +28,8 @@ pub struct UsageEntry {
     /// The event that the entry records.
     #[serde(flatten)]
     pub action: Action,
-    /// The identifier.
+    /// The identifier. It is empty, and omitted, for a change of a policy or a plan.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user_id: String,
     /// The namespace of the policy's binding, in hexadecimal digits.
     pub namespace: String,
@@ -58,6 +60,15 @@ pub enum Action {
     Expiry { grant: Grant, amount: u64 },
     /// Support has released a `reservation`, which had `reserved` these costs, by limit.
     Release { reservation: String, reserved: BTreeMap<String, u64>, author: Option<String> },
+    /// A policy that is or was metered was stored or deleted. The limits are `None` where there is no policy.
+    Policy { before: Option<Vec<Limit>>, after: Option<Vec<Limit>>, author: Option<String> },
+    /// A `plan` of a metered policy was stored or deleted. Its changes are `None` where there is no such plan.
+    Plan {
+        plan: String,
+        before: Option<LimitChanges>,
+        after: Option<LimitChanges>,
+        author: Option<String>,
+    },
 }
 
 /// How usage was paid for.
@@ -291,6 +302,8 @@ impl Action {
             Self::Revocation { .. } => "revocation",
             Self::Expiry { .. } => "expiry",
             Self::Release { .. } => "release",
+            Self::Policy { .. } => "policy",
+            Self::Plan { .. } => "plan",
         }
     }
 }

@@ -174,6 +174,7 @@ fn set_policy() -> impl Strategy<Value = SetPolicy> {
             type_,
             limits,
             revision: None,
+            author: None,
         },
     )
 }
@@ -194,13 +195,14 @@ fn subscription() -> BoxedStrategy<Command> {
             limits,
             revision: None,
             confirm: false,
+            author: None,
         };
         Some(Operation::SetPolicy(set))
     });
     let plan =
         (plan_name(), prop::option::weighted(0.8, limit_changes())).prop_map(|(name, limits)| {
             let (type_, name) = (NAME.into(), name.into());
-            Operation::SetPlan(SetPlan { namespace: NAMESPACE, type_, name, limits })
+            Operation::SetPlan(SetPlan { namespace: NAMESPACE, type_, name, limits, author: None })
         });
     let operation = prop_oneof![1 => plan.boxed(), 2 => set_terms(), 4 => billed_operation()];
     (policy, prop::collection::vec(operation, 1..6))

@@ -691,8 +691,15 @@ fn subscription() -> Vec<Operation> {
             limits,
             revision: None,
             confirm: false,
+            author: None,
         }),
-        Operation::SetPlan(SetPlan { namespace, type_: type_.clone(), name, limits: plan }),
+        Operation::SetPlan(SetPlan {
+            namespace,
+            type_: type_.clone(),
+            name,
+            limits: plan,
+            author: None,
+        }),
         Operation::SetTerms(SetTerms { namespace, change, author: author.clone() }.into()),
         grant(GrantAction::Create(new)),
         Operation::Check(Check {

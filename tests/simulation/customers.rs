@@ -85,6 +85,7 @@ impl BillingPlan {
             type_: POLICY.to_owned(),
             name: self.name.to_owned(),
             limits: Some(BTreeMap::from([(LIMIT.to_owned(), change)])),
+            author: None,
         })
     }
 }
@@ -236,6 +237,7 @@ impl Client {
             limits: Some(limit.into()),
             revision: None,
             confirm: false,
+            author: None,
         })];
         operations.extend(PLANS.iter().map(|plan| plan.store(None)));
         for customer in &CUSTOMERS {

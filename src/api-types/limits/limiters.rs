@@ -33,6 +33,10 @@ pub struct Check {
     /// name. A check with cost 0 counts nothing, and only returns the limiter's state.
     #[serde(default, with = "NotNull::<Cost>")]
     pub cost: Option<Cost>,
+    /// Rejects the check if it has a `config`, and the policy of its `type` is metered. Other requests imply this, as does a
+    /// `cost` above 0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub strict: bool,
 }
 
 /// The body of `/charge`.
@@ -144,7 +148,8 @@ pub struct AppliedLimits {
     /// The name of the plan, or of the identifier's plan.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub plan: Option<String>,
-    /// The limits, including soft ones, which must not be enforced. A blocked identifier has a limit of 0 requests.
+    /// The limits, including soft ones, which must not be enforced. A blocked identifier has a limit of 0 requests. A metered
+    /// limit is listed as hard, with 0 requests, unless it is soft and uncapped for all plans and identifiers.
     /// Omitted for an identifier that has the limits of its `plan`, or else of the policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<Vec<Limit>>,
@@ -378,7 +383,8 @@ pub enum SettleResult {
 #[schemars(example = json!({"cost": 1800}))]
 pub struct Commit {
     /// The actual cost of the request; by default the reserved cost. A JSON object specifies a cost for each limit
-    /// name, and can name only limits that were reserved. Omitted limits are charged the reserved cost.
+    /// name. It can name the reserved limits, and a metered limit that exactly one of the checks has. Omitted limits are
+    /// charged the reserved cost.
     #[serde(default, with = "NotNull::<Cost>")]
     pub cost: Option<Cost>,
     /// Whether the work failed. Metered limits, and those that the reserved cost names, then default to a cost of 0.

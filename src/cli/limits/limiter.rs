@@ -127,7 +127,14 @@ impl Check {
         let Self { limiter, limits, cost } = self.clone();
         let config = (!limits.is_empty()).then(|| Limits::new(limits));
         let config = config.transpose().map_err(Error::Rejected)?;
-        Ok(api::Check { identifier: limiter.identifier, r#type: limiter.kind, config, cost })
+        let strict = config.is_some();
+        Ok(api::Check {
+            identifier: limiter.identifier,
+            r#type: limiter.kind,
+            config,
+            cost,
+            strict,
+        })
     }
 }
 
@@ -153,7 +160,7 @@ pub async fn check(args: Check) -> Result<ExitCode, Error> {
 /// # Errors
 /// See [`check`].
 pub async fn charge(Charge { check, time }: Charge) -> Result<ExitCode, Error> {
-    let api::Check { identifier, r#type, config, cost } = check.to_api()?;
+    let api::Check { identifier, r#type, config, cost, .. } = check.to_api()?;
     let time = time.map(announce_time).transpose()?;
     let body = api::Charge { identifier, r#type, config, cost, time };
     let response = check.limiter.post("charge", to_body(&body)).await?;
@@ -167,7 +174,7 @@ pub async fn charge(Charge { check, time }: Charge) -> Result<ExitCode, Error> {
 pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
     let Reserve { check, ttl, charge_on_expiry } = args;
     let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
-    let api::Check { identifier, r#type, config, cost } = check.to_api()?;
+    let api::Check { identifier, r#type, config, cost, .. } = check.to_api()?;
     let identifier = Some(identifier);
     let ttl_ms = ttl.map(|ttl| ttl.0);
     let body = api::Reserve { identifier, r#type, config, cost, checks: None, ttl_ms, on_expiry };

@@ -262,6 +262,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
         Rejection::Misplaced => {
             Error::internal("a command was proposed in the wrong kind of group")
         }
+        Rejection::MeteredPolicy => Code::MeteredPolicy.into(),
         Rejection::NoPolicy => Code::NoPolicy.into(),
         Rejection::ObjectFull => Code::ObjectFull.into(),
         Rejection::ObjectsFull => Code::ObjectsFull.into(),

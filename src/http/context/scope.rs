@@ -56,6 +56,14 @@ impl FromRequestParts<Arc<Api>> for ObjectScope {
     }
 }
 
+impl FromRequestParts<Arc<Api>> for Restrictions {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &Arc<Api>) -> Result<Self, Problem> {
+        Ok(parts.extensions.get().cloned().unwrap_or_default())
+    }
+}
+
 /// A write with a body, which an `Idempotency-Key` can make safe to repeat.
 pub(crate) struct WriteRequest {
     pub(crate) scope: ObjectScope,

@@ -7,6 +7,8 @@
 //!
 //! With `atomic`, either all checks are counted or none. The batches of reservations are in [`reserve`].
 
+use std::cell::Cell;
+
 use axum::extract::State;
 use axum::response::IntoResponse;
 
@@ -22,7 +24,7 @@ use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Error, Result};
 
 use super::audit::entries;
-use super::limits::{check, rejections, reserve};
+use super::limits::{check, fallback, rejections, reserve};
 use crate::base::body::{Payload, too_large};
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::json;
@@ -37,16 +39,20 @@ use crate::middleware::tail;
 /// `POST /check/batch`: decides several checks, independently or atomically.
 pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
-    let mut is_atomic = false;
+    let is_atomic = Cell::new(false);
     let items = body.parse_items(
         |text| {
             let CheckBatch { checks, atomic } = parse_strict(text)?;
-            is_atomic = atomic;
+            is_atomic.set(atomic);
             Ok(checks.0)
         },
-        |item| check::build_check(&scope, check::parse_check(item)?),
+        |item| {
+            let mut check = check::parse_check(item)?;
+            check.strict |= is_atomic.get();
+            check::build_check(&scope, check)
+        },
     )?;
-    if is_atomic {
+    if is_atomic.into_inner() {
         let checks = reserve::collect_checks(items.into_iter())?;
         let all = CheckAll { checks, reserve: None };
         return Ok(reserve::check_atomically(&api, key, all, false).await);
@@ -69,7 +75,7 @@ async fn check_each(
     key: Option<IdempotencyKey>,
     items: Vec<Result<Check>>,
 ) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
-    let policies = check::read_policy_limits(api, items.iter().flatten().collect()).await?;
+    let policies = fallback::read_policy_limits(api, items.iter().flatten().collect()).await?;
     Ok((decide_each(api, key, items, |check| check, Operation::Check).await?, policies))
 }
 

@@ -13,6 +13,7 @@ use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::handlers::audit::proof::TargetLog;
 use crate::handlers::limits::check::ResponseForm;
 use crate::handlers::limits::envoy::Call;
+use crate::middleware::auth::Restrictions;
 use crate::openapi::operation::Operation;
 use crate::routing::target::Target;
 
@@ -45,6 +46,7 @@ impl Extractor for KeyHeader {}
 impl Extractor for ObjectScope {}
 impl Extractor for Request {}
 impl Extractor for ResponseForm {}
+impl Extractor for Restrictions {}
 impl Extractor for Target {}
 impl Extractor for TargetLog {}
 impl Extractor for Uri {}

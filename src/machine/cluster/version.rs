@@ -11,6 +11,7 @@ use tallykeep_primitives::codec;
 
 use crate::command::{Batch, Command};
 use crate::error::ApplyResult;
+use crate::limits::caps;
 use crate::outcome::Outcome;
 use crate::records::VERSION;
 use crate::table::{Table, View, read_as};
@@ -19,13 +20,13 @@ use crate::{Transaction, keys};
 /// The version of the Raft log's format with which a new cluster starts.
 pub const VERSION_MIN: u8 = 1;
 /// The version of everything that release 0.4 adds. Release 0.3 supports the versions 1 and 2, which are equivalent.
-///
-/// All code that exists only for 0.3 mentions this name. "Change a format" in `CONTRIBUTING.md` says when to delete it.
 pub const SINCE_0_4: u8 = 3;
-/// The version of everything that release 0.5 adds. All code that exists only for 0.4 mentions this name.
+/// The version of everything that release 0.5 adds.
 pub const SINCE_0_5: u8 = 4;
+/// The version of everything that release 0.6 adds.
+pub const SINCE_0_6: u8 = 5;
 /// The newest version of the Raft log's format that this build supports.
-pub const VERSION_MAX: u8 = SINCE_0_5;
+pub const VERSION_MAX: u8 = SINCE_0_6;
 
 /// Reads the newest format version that the Raft log may use.
 ///
@@ -37,6 +38,9 @@ pub fn load(view: &dyn View) -> io::Result<u8> {
 
 /// Raises the format version of the Raft log, which allows commands up to `version` in later entries.
 pub(crate) fn raise(tx: &mut Transaction, version: u8) -> ApplyResult<Outcome> {
+    if *tx.version < SINCE_0_6 && SINCE_0_6 <= version {
+        caps::start_counting(tx)?;
+    }
     if version > *tx.version {
         *tx.version = version;
         tx.rows.put(Table::Register, keys::VERSION.to_vec(), VERSION.encode(&version));

@@ -64,8 +64,14 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetDomains) -> ApplyResult<Outcome
         return Err(Rejection::PolicyInUse(used).into());
     }
 
-    let build_change =
-        |type_, limits| SetPolicy { namespace, type_, limits, revision: None, confirm: true };
+    let build_change = |type_, limits| SetPolicy {
+        namespace,
+        type_,
+        limits,
+        revision: None,
+        confirm: true,
+        author: None,
+    };
     tx.run_atomically(removed.len() + set.policies.len(), |tx| {
         // Removals come first, because they free capacity.
         for old in removed {

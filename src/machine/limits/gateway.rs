@@ -14,7 +14,7 @@ use super::limiter::CountMode;
 use crate::Transaction;
 use crate::command::Check;
 use crate::error::{ApplyError, ApplyResult, catch_rejection};
-use crate::limits::limiter;
+use crate::limits::{billing, limiter};
 use crate::outcome::{Decision, LimitDecision, Outcome, Rejection};
 
 /// The rate limit checks for one request from a gateway such as Envoy.
@@ -70,6 +70,9 @@ pub(crate) fn check_all(tx: &mut Transaction, hits: &GatewayChecks) -> ApplyResu
     if !is_allowed {
         // The decisions reflect counts that were rolled back.
         for (check, decision) in checks.iter().zip(&mut decisions) {
+            if *mode != GatewayMode::Report {
+                billing::notify_denial(tx, check, decision)?;
+            }
             let LimitDecision { allowed: was_allowed, reason, .. } = decision.limit_decision;
             if let Ok(next) = catch_rejection(preview_retry(tx, check, was_allowed))? {
                 *decision = next;

@@ -2,6 +2,7 @@
 
 pub mod billing;
 mod calendar;
+pub mod caps;
 pub(crate) mod domain;
 pub(crate) mod gateway;
 pub mod limiter;

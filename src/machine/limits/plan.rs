@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::codec;
 use tallykeep_primitives::terms::LimitChanges;
+use tallykeep_primitives::usage::Action;
 
-use super::policy;
+use super::{policy, usage_log};
 use crate::command::SetPlan;
 use crate::error::ApplyResult;
 use crate::format::PLANS_MAX;
@@ -33,7 +34,7 @@ pub struct PlanRecord {
 
 /// Stores or removes a plan. Storing the same one again changes nothing.
 pub(crate) fn set(tx: &mut Transaction, set: &SetPlan) -> ApplyResult<Outcome> {
-    let SetPlan { namespace, type_, name, limits } = set;
+    let SetPlan { namespace, type_, name, limits, author } = set;
     let policy = policy::find(&tx.rows, *namespace, type_)?.ok_or(Rejection::NoPolicy)?;
     let key = keys::plan_key(policy.number, name);
     let old = find(&tx.rows, policy.number, name)?;
@@ -50,6 +51,15 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetPlan) -> ApplyResult<Outcome> {
             let record = PlanRecord { limits, updated_ms: tx.now_ms(), identifiers };
             tx.rows.write(Table::Register, key, &record);
         }
+    }
+    if policy.is_metered() && before != *limits {
+        let action = Action::Plan {
+            plan: name.clone(),
+            before: before.clone(),
+            after: limits.clone(),
+            author: author.clone(),
+        };
+        usage_log::log_policy_change(tx, *namespace, type_, action)?;
     }
     Ok(Outcome::PlanSet { before })
 }

@@ -18,11 +18,12 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::limit::Limits;
+use tallykeep_primitives::usage::Action;
 use tallykeep_primitives::{binary_layout, codec};
 
 use super::billing::TypeTotals;
-use super::plan;
 use super::schedule::Task;
+use super::{caps, plan, usage_log};
 use crate::command::SetPolicy;
 use crate::error::ApplyResult;
 use crate::format::POLICIES_MAX;
@@ -83,6 +84,11 @@ impl PolicyRecord {
         self.revision == 0
     }
 
+    /// Returns true if any limit is billed.
+    pub(super) fn is_metered(&self) -> bool {
+        self.limits.iter().any(|limit| limit.metered)
+    }
+
     /// Returns false if it is certain that no identifier is blocked.
     pub(super) fn may_have_blocks(&self) -> bool {
         self.blocks.unwrap_or(self.rows) > 0
@@ -123,7 +129,7 @@ pub(crate) fn set_with_match_order(
     set: &SetPolicy,
     position: Option<u32>,
 ) -> ApplyResult<Outcome> {
-    let SetPolicy { namespace, type_, limits, revision, confirm } = set;
+    let SetPolicy { namespace, type_, limits, revision, confirm, author } = set;
     let stored = find_with_placeholder(&tx.rows, *namespace, type_)?;
     let old = stored.as_ref().filter(|record| !record.is_placeholder());
     let position = position.or(old.and_then(|old| old.position));
@@ -167,19 +173,37 @@ pub(crate) fn set_with_match_order(
         }
         removed = Some(used);
         totals.policies -= 1;
-        remove_plans_and_terms(tx, old)?;
+        remove_plans_and_terms(tx, set, old)?;
         write_row(tx, key, None);
     }
     totals.changes += 1;
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &totals);
+
+    let is_metered =
+        before.iter().chain(limits).flat_map(|it| it.iter()).any(|limit| limit.metered);
+    if is_metered && before != *limits {
+        let [before, after] = [&before, limits].map(|limits| limits.as_deref().map(<[_]>::to_vec));
+        let action = Action::Policy { before, after, author: author.clone() };
+        usage_log::log_policy_change(tx, *namespace, type_, action)?;
+    }
     Ok(Outcome::PolicySet { before, removed })
 }
 
 /// Removes the plans of a policy, and schedules the removal of its terms, which may be too many for one command.
-fn remove_plans_and_terms(tx: &mut Transaction, policy: &PolicyRecord) -> io::Result<()> {
-    for (name, _) in plan::list(&tx.rows, policy.number)? {
-        tx.rows.delete(Table::Register, keys::plan_key(policy.number, &name));
+fn remove_plans_and_terms(
+    tx: &mut Transaction,
+    set: &SetPolicy,
+    policy: &PolicyRecord,
+) -> io::Result<()> {
+    for (plan, record) in plan::list(&tx.rows, policy.number)? {
+        tx.rows.delete(Table::Register, keys::plan_key(policy.number, &plan));
+        if policy.is_metered() {
+            let before = Some(record.limits);
+            let action = Action::Plan { plan, before, after: None, author: set.author.clone() };
+            usage_log::log_policy_change(tx, set.namespace, &set.type_, action)?;
+        }
     }
+    caps::remove(tx, policy.number);
     if policy.rows > 0 {
         let first = keys::terms_key(policy.number, "");
         Task::RemoveOrphans.schedule(tx, tx.confirmed_ms(), &first, &[])?;

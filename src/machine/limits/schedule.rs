@@ -5,7 +5,7 @@
 
 use std::io;
 
-use super::{billing, terms};
+use super::{billing, caps, terms};
 use crate::Transaction;
 use crate::keys::{self, Alarm};
 use crate::table::{Row, Table, View, corrupt};
@@ -23,16 +23,19 @@ pub enum Task {
     UpdateTerms,
     /// Removes some terms of a deleted policy.
     RemoveOrphans,
+    /// Counts the caps in some terms of a policy. The task names the policy by its number.
+    CountCaps,
 }
 
 impl Task {
     /// All tasks, in the order of their numbers.
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::UpdateAccount,
         Self::RemovePeriod,
         Self::RemoveGrant,
         Self::UpdateTerms,
         Self::RemoveOrphans,
+        Self::CountCaps,
     ];
 
     /// Returns the key of the alarm that runs this task on `row` at `at_ms`, in ms since the Unix epoch.
@@ -116,6 +119,11 @@ pub(crate) fn run_due(tx: &mut Transaction, max: usize) -> io::Result<bool> {
             // This is a whole tick's work, and may cancel other tasks in `due`.
             Task::RemoveOrphans => {
                 terms::remove_orphans(tx, row)?;
+                return Ok(true);
+            }
+            // This is a whole tick's work too.
+            Task::CountCaps => {
+                caps::continue_counting(tx, row)?;
                 return Ok(true);
             }
         }

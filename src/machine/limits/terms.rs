@@ -18,7 +18,7 @@ use super::billing::LoadedAccount;
 use super::limiter::Rule;
 use super::policy::{self, PolicyRecord};
 use super::schedule::Task;
-use super::{calendar, plan};
+use super::{calendar, caps, plan};
 use crate::command::SetTerms;
 use crate::error::ApplyResult;
 use crate::format::{COUNTS_MAX, RATE_KEPT_MS, TERMS_MAX, TICK_ROWS_MAX};
@@ -173,6 +173,7 @@ fn replace_row(
 
     let rows_delta = i64::from(is_stored) - i64::from(old.is_some());
     let before = old.unwrap_or_default().terms;
+    caps::count_change(tx, policy.number, split_key(&key)?.1, &before, &new.terms)?;
     let identifiers_delta = i64::from(has_terms) - i64::from(!before.is_empty());
     let blocks_delta = i64::from(new.terms.block.is_some()) - i64::from(before.block.is_some());
     if policy.rows == 0 && *tx.version >= SINCE_0_5 {

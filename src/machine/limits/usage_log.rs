@@ -14,7 +14,7 @@ use crate::audit::fields::system_fields;
 use crate::audit::{self, EntryRecord, entry};
 use crate::object::{Namespace, NamespaceId};
 use crate::table::corrupt;
-use crate::{Field, Transaction};
+use crate::{Field, SINCE_0_6, Transaction};
 
 /// The unique key of the usage namespace, and the name under which clients read it. It cannot collide with a binding's
 /// key, which contains a `-`.
@@ -38,13 +38,27 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
     };
     let body = entry::build_body(tx.next_entry_id(), now_ms, new.json_fields().as_bytes());
     let mut indexed = system_fields(&new.r#type, new.action.name());
-    indexed[Field::UserId as usize] = Some(&new.user_id);
+    indexed[Field::UserId as usize] = Some(&*new.user_id).filter(|id| !id.is_empty());
     let entry = EntryRecord::new(now_ms, indexed, tx.entry_salt(&body), &body);
     let is_shard = audit::append(tx, &mut record, &object, Some(day), entry)?;
     if !is_shard {
         return Err(corrupt("a usage log is a limiter"));
     }
     Ok(())
+}
+
+/// Logs a change of a metered policy or of one of its plans, so that it is kept as long as the statements that it explains.
+pub(super) fn log_policy_change(
+    tx: &mut Transaction,
+    namespace: NamespaceId,
+    type_: &str,
+    action: Action,
+) -> io::Result<()> {
+    if *tx.version < SINCE_0_6 {
+        return Ok(());
+    }
+    let namespace = hex::encode(namespace.0);
+    log(tx, &UsageEntry { r#type: type_.to_owned(), action, user_id: String::new(), namespace })
 }
 
 #[cfg(test)]

@@ -307,7 +307,14 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
     let policy = (prop::option::weighted(0.9, limits), prop::bool::weighted(0.8));
     let policy = policy.prop_map(move |(limits, confirm)| {
         let type_ = BILLED.into();
-        Operation::SetPolicy(SetPolicy { namespace: space, type_, limits, revision: None, confirm })
+        Operation::SetPolicy(SetPolicy {
+            namespace: space,
+            type_,
+            limits,
+            revision: None,
+            confirm,
+            author: None,
+        })
     });
     let changes = || {
         changes(&[
@@ -327,6 +334,7 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
             type_: BILLED.into(),
             name: name(plan),
             limits,
+            author: None,
         })
     });
     let span_ms = || prop::option::of(1..200u64);
@@ -501,7 +509,14 @@ fn set_policy() -> impl Strategy<Value = SetPolicy> {
     let parts = (prop::bool::weighted(0.2), 0..2u8, limits, any::<bool>());
     parts.prop_map(|(elsewhere, type_, limits, confirm)| {
         let namespace = if elsewhere { Namespace::new("test-Other") } else { namespace() };
-        SetPolicy { namespace: namespace.id(), type_: name(type_), limits, revision: None, confirm }
+        SetPolicy {
+            namespace: namespace.id(),
+            type_: name(type_),
+            limits,
+            revision: None,
+            confirm,
+            author: None,
+        }
     })
 }
 
@@ -513,7 +528,7 @@ fn set_plan_or_terms() -> impl Strategy<Value = Operation> {
     let plan = plan.prop_map(|(type_, plan, limits)| {
         let namespace = namespace().id();
         let type_ = name(type_);
-        Operation::SetPlan(SetPlan { namespace, type_, name: name(plan), limits })
+        Operation::SetPlan(SetPlan { namespace, type_, name: name(plan), limits, author: None })
     });
     let change = (0..2u8, 0..2u8).prop_flat_map(move |(type_, identifier)| {
         terms_change(name(type_), name(identifier), changes())
@@ -561,11 +576,11 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
     (prop::collection::vec(check, 1..3), prop::option::weighted(0.9, reserve)).prop_map(
         |(mut checks, reserve)| {
             if reserve.is_none() {
-                checks.retain(|check| match &check.limits {
-                    CheckLimits::Own(limits) | CheckLimits::OwnWithType(limits, _) => {
-                        limits[0].algorithm != Algorithm::Concurrency
-                    }
-                    CheckLimits::Policy(_) => true,
+                checks.retain(|check| {
+                    check
+                        .limits
+                        .own()
+                        .is_none_or(|limits| limits[0].algorithm != Algorithm::Concurrency)
                 });
             }
             // Check each identifier only once per request. The tests in `oracle` cover requests that repeat an
@@ -619,6 +634,7 @@ fn check() -> impl Strategy<Value = Check> {
         1 => unnamed_limit().prop_map(CheckLimits::Own),
         1 => limits().prop_map(CheckLimits::Own),
         1 => (limits(), 0..2u8).prop_map(|(limits, type_)| CheckLimits::OwnWithType(limits, name(type_))),
+        1 => (limits(), 0..2u8).prop_map(|(limits, type_)| CheckLimits::OwnUnlessMetered(limits, name(type_))),
         1 => (0..2u8).prop_map(|type_| CheckLimits::Policy(name(type_))),
     ];
     let number = || prop_oneof![8 => Just(1), 1 => Just(0), 2 => 2..4u64];

@@ -448,6 +448,8 @@ fn usage_log_records_the_author_of_every_change_to_a_bill_or_to_customer_terms()
                     | Action::Terms { author, .. } => (action.name(), author),
                     Action::Threshold { .. }
                     | Action::LowBalance { .. }
+                    | Action::Policy { .. }
+                    | Action::Plan { .. }
                     | Action::Expiry { .. } => continue,
                 };
                 prop_assert_eq!(author.as_ref(), Some(&token), "{:?}: {:?}", step, action);

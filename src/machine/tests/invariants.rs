@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tallykeep_primitives::codec;
+use tallykeep_primitives::terms::Terms;
 use tallykeep_primitives::usage::{Action, GrantState, UsageEntry};
 use tallykeep_tlog::Frontier;
 
@@ -12,9 +13,11 @@ use crate::audit::{feed, ledger};
 use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
 use crate::cluster::token::TokenTotals;
+use crate::cluster::version;
 use crate::format::{LATE_USAGE_MS_MAX, PLANS_MAX, POLICIES_MAX, TOKENS_MAX};
 use crate::keys::{Alarm, SteadyAlarm};
 use crate::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage, TypeTotals};
+use crate::limits::caps::CapsRecord;
 use crate::limits::limiter::Cell;
 use crate::limits::plan::PlanRecord;
 use crate::limits::policy::PolicyTotals;
@@ -328,6 +331,10 @@ fn assert_policies(rows: &Memory) {
         });
         let with_terms = terms.clone().filter(|terms| !terms.is_empty()).count() as u64;
         assert_eq!(with_terms, policy.record.identifiers, "wrong number of identifiers");
+        let caps = CapsRecord::load(rows, policy.record.number).unwrap();
+        if version::load(rows).unwrap() >= SINCE_0_6 && caps.uncounted_from.is_none() {
+            assert_eq!(caps.identifiers, count_caps(terms.clone()), "wrong numbers of caps");
+        }
         let blocks = terms.filter(|terms| terms.block.is_some()).count() as u64;
         assert_eq!(policy.record.blocks.unwrap_or(blocks), blocks, "wrong number of blocks");
         if policy.record.is_placeholder() {
@@ -336,10 +343,26 @@ fn assert_policies(rows: &Memory) {
     }
     let numbers: BTreeSet<u64> = stored.iter().map(|stored| stored.record.number).collect();
     assert_eq!(numbers.len(), stored.len(), "numbers must be unique");
+    for (key, _) in rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"caps/")) {
+        assert!(numbers.iter().any(|number| keys::caps_key(*number) == key), "caps have a policy");
+    }
     let stored = policy::list(rows).unwrap();
     let revisions: BTreeSet<u64> = stored.iter().map(|stored| stored.record.revision).collect();
     assert_eq!(revisions.len(), stored.len(), "revisions must be unique");
     assert!(revisions.iter().all(|revision| (1..=changes).contains(revision)));
+}
+
+/// Returns for each limit the number of `terms` that make it deny requests even if it is soft.
+fn count_caps(terms: impl Iterator<Item = Terms>) -> BTreeMap<String, u64> {
+    let mut counts = BTreeMap::new();
+    for Terms { overrides, caps, .. } in terms.map(Terms::with_separate_caps) {
+        let hard = overrides.into_iter().filter(|(_, change)| change.soft == Some(false));
+        let capped = caps.into_iter().flatten().filter(|(_, cap)| cap.overage.0.is_some());
+        for key in BTreeSet::from_iter(hard.map(|(key, _)| key).chain(capped.map(|(key, _)| key))) {
+            *counts.entry(key).or_default() += 1;
+        }
+    }
+    counts
 }
 
 /// Asserts that each plan belongs to a policy and stores the correct number of customers, and that no customer is on a
@@ -551,6 +574,15 @@ fn assert_tasks(rows: &Memory) {
     };
     let mut grants = take_rows(Task::RemoveGrant);
     let orphans = take_rows(Task::RemoveOrphans);
+    let counting = take_rows(Task::CountCaps);
+    for number in policy::list(rows).unwrap().iter().map(|policy| policy.record.number) {
+        let is_counting = CapsRecord::load(rows, number).unwrap().uncounted_from.is_some();
+        assert_eq!(
+            is_counting,
+            counting.contains(&number.to_be_bytes()[..]),
+            "the count of caps ends"
+        );
+    }
     let mut expected = BTreeSet::new();
     for (key, value) in
         rows.table(Table::Cell).filter(|(key, _)| keys::split_account(key).is_some())

@@ -489,7 +489,7 @@ impl Model {
         Outcome::PolicySet { before, removed }
     }
 
-    fn set_plan(&mut self, SetPlan { namespace, type_, name, limits }: &SetPlan) -> Outcome {
+    fn set_plan(&mut self, SetPlan { namespace, type_, name, limits, .. }: &SetPlan) -> Outcome {
         let Some(policy) = self.policies.get_mut(&(*namespace, type_.clone())) else {
             return Outcome::Rejected(Rejection::NoPolicy);
         };
@@ -613,7 +613,9 @@ impl Model {
         let (limits, is_blocked) = match &check.limits {
             // The name of no limiter here contains a type.
             CheckLimits::Own(limits) => (limits.to_vec(), false),
-            CheckLimits::OwnWithType(limits, type_) => {
+            // No policy here is metered.
+            CheckLimits::OwnWithType(limits, type_)
+            | CheckLimits::OwnUnlessMetered(limits, type_) => {
                 let key = (check.object.namespace, type_.clone());
                 let terms =
                     self.policies.get(&key).map(|policy| &policy.terms).or(self.blocks.get(&key));

@@ -112,7 +112,8 @@ impl Server {
     pub(super) fn set_policy(&mut self, limits: Option<Limits>) -> Outcome {
         let namespace = namespace().id();
         let type_ = TYPE.into();
-        let set = SetPolicy { namespace, type_, limits, revision: None, confirm: true };
+        let set =
+            SetPolicy { namespace, type_, limits, revision: None, confirm: true, author: None };
         self.send(Operation::SetPolicy(set))
     }
 
@@ -120,7 +121,7 @@ impl Server {
         let namespace = namespace().id();
         let type_ = TYPE.into();
         let name = name.into();
-        self.send(Operation::SetPlan(SetPlan { namespace, type_, name, limits }))
+        self.send(Operation::SetPlan(SetPlan { namespace, type_, name, limits, author: None }))
     }
 
     pub(super) fn set_terms(&mut self, change: TermsChange, author: Option<String>) -> Outcome {

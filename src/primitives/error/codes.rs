@@ -46,6 +46,10 @@ codes! {
     InvalidIdempotencyKey = 400, "invalid_idempotency_key", "the `Idempotency-Key` is malformed or repeated";
     InvalidParameter = 400, "invalid_parameter", "a parameter in the path or the query string is missing, unknown, repeated or invalid";
     MalformedJson = 400, "malformed_json", "the body is not a JSON object, or a string in it contains half of a surrogate pair";
+    MeteredPolicy = 400, "metered_policy", "the request has its own limits, so the metered policy of its `type` would not bill it",
+        "the type has a metered policy, which does not bill a request with its own limits. Remove the limits from the request, or \
+         give it another type. To move limits into a policy without downtime: store a policy without metered limits, deploy the \
+         code that passes no limits, and then add the metered limit";
     NoPolicy = 400, "no_policy", "the request requires a policy, and none exists for its `type`",
         "no policy is stored for the type. Store one with `tallykeep policy put`";
     NotTls = 400, "not_tls", "a plain HTTP request was sent to a TLS port", "this port uses TLS: use https://";

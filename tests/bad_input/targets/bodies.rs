@@ -46,7 +46,7 @@ pub fn check(body: &[u8]) -> Verdict {
         Err(error) => return assert_client_error(&error, body),
     };
     assert_json(body);
-    let Check { identifier, r#type, config, cost } = &check;
+    let Check { identifier, r#type, config, cost, .. } = &check;
     // Only the reset parser validates `limit`, so it may reject a body that the check parser
     // accepts. Compare the results only if both parsers succeed.
     if let Ok(reset) = &reset {

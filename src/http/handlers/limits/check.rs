@@ -1,8 +1,7 @@
 //! `POST /check`, `POST /charge`, `POST /refund` and `POST /reset`.
 
-use std::collections::btree_map::{BTreeMap, Entry};
 use std::convert::Infallible;
-use std::{io, iter, slice};
+use std::{iter, slice};
 
 use axum::extract::{FromRequestParts, State};
 use axum::http::header::RETRY_AFTER;
@@ -13,29 +12,24 @@ use serde::de::DeserializeOwned;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::SuccessResponse;
-use tallykeep_machine::limits::limiter::Rule;
-use tallykeep_machine::limits::terms::TermsRecord;
-use tallykeep_machine::limits::{policy, terms};
 use tallykeep_machine::{
     Charge, Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome,
-    Refund, RefundScope, Rejection, Reset, SINCE_0_5,
+    Refund, RefundScope, Rejection, Reset, SINCE_0_5, SINCE_0_6,
 };
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::TIME_MS_MAX;
 use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::error::{Code, Error, Result};
-use tallykeep_primitives::limit::Limit;
 use tallykeep_primitives::scopes::Scopes;
-use tallykeep_primitives::terms::Terms;
-use tallykeep_runtime::deadline;
 
-use super::rejections;
+use super::{addresses, rejections};
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::{iso_time, json_response};
 use crate::context::api::{Api, ApiState};
 use crate::context::idempotency::mark_replayed;
 use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::context::standard_headers::StandardHeaders;
+use crate::handlers::batch;
 use crate::middleware::tail;
 
 /// The error message for a check with neither `config` nor `type`.
@@ -139,22 +133,23 @@ pub(crate) async fn refund(State(api): ApiState, request: WriteRequest) -> HttpR
     Ok(tail::attach_subjects(subject, to_refund_response(result, explain).into_response()))
 }
 
-/// `POST /reset`: resets the limiter that a check would use.
+/// `POST /reset`: resets the limiter that a check would use and, for an IP address with a type, also that of its network.
 pub(crate) async fn reset(State(api): ApiState, request: WriteRequest) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
     let is_guide = |reset: &api::Reset| {
         reset.config.is_some() || (reset.r#type.is_none() && reset.limit.is_none())
     };
-    let api::Reset { identifier, r#type, limit, .. } =
-        body.parse(|body| parse_request(body, is_guide))?;
-    let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
+    let request: api::Reset = body.parse(|body| parse_request(body, is_guide))?;
+    let is_exact = scope.object.is_some() || is_guide(&request);
+    let network = addresses::find_network(&request.identifier).filter(|_| !is_exact);
+    let mut resets = Vec::new();
+    for identifier in iter::once(&request.identifier).chain(&network) {
+        resets.push(build_reset(&scope, &request, identifier)?);
+    }
+    let Reset { object, identifier, type_, limit } = resets[0].clone();
     let subject = api.tail.capture_subject(&object, &identifier);
-    let type_ = r#type.filter(|type_| scope.authorize_policy(type_, &identifier).is_ok());
-    let type_ = type_.map(Into::into).or_else(|| object.find_type(&identifier).map(Into::into));
-    let reset =
-        Reset { object, identifier: identifier.into(), type_, limit: limit.map(Into::into) };
-    let result = api.proposer.execute(key, Operation::Reset(reset.clone())).await;
-    let Reset { object, identifier, type_, limit } = reset;
+    let operations = resets.into_iter().map(|reset| Ok(Operation::Reset(reset)));
+    let results = batch::execute_batch(&api, key, operations.collect()).await;
     let explain = |rejection| {
         rejections::explain_names(
             &api,
@@ -165,8 +160,17 @@ pub(crate) async fn reset(State(api): ApiState, request: WriteRequest) -> HttpRe
             rejection,
         )
     };
-    let response = to_reset_response(result, scope.object.is_none(), explain);
+    let response = to_reset_response(results, scope.object.is_none(), explain);
     Ok(tail::attach_subjects(subject, response.into_response()))
+}
+
+fn build_reset(scope: &ObjectScope, request: &api::Reset, identifier: &str) -> Result<Reset> {
+    let type_ = request.r#type.as_deref();
+    let object = scope.allowed_limiter(type_, identifier)?;
+    let type_ = type_.filter(|type_| scope.authorize_policy(type_, identifier).is_ok());
+    let type_ = type_.or_else(|| object.find_type(identifier)).map(str::to_owned);
+    let limit = request.limit.clone().map(Into::into);
+    Ok(Reset { object, identifier: identifier.to_owned(), type_, limit })
 }
 
 /// Builds the response to a check or a charge.
@@ -229,18 +233,23 @@ pub(crate) fn build_charge(scope: &ObjectScope, body: api::Charge) -> Result<Cha
             "time: not allowed with a config, which is never metered",
         ));
     }
-    let check = build_check(scope, api::Check { identifier, r#type, config, cost })?;
+    let check = build_check(scope, api::Check { identifier, r#type, config, cost, strict: true })?;
     let author = time.and_then(|_| scope.restrictions.token_name());
     Ok(Charge { check, at_ms: time.map(TimeMs::get), author })
 }
 
 /// Validates the body of a check, and builds its command.
 pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check> {
-    let api::Check { identifier, r#type, config, cost } = body;
+    let api::Check { identifier, r#type, config, cost, strict } = body;
+    // The functions of the Durable Objects guide must never fail. They send no cost, or 0 to probe the cluster.
+    let is_strict = strict || cost.as_ref().is_some_and(|cost| !cost.is_zero());
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     let limits = match (config, r#type) {
         (Some(limits), _) if limits.iter().any(|limit| limit.metered) => {
             return Err(Error::invalid_field("config: only a policy's limit can be metered"));
+        }
+        (Some(limits), Some(type_)) if is_strict && scope.version >= SINCE_0_6 => {
+            CheckLimits::OwnUnlessMetered(limits, type_.into())
         }
         (Some(limits), Some(type_))
             if scope.version >= SINCE_0_5 && object.find_type(&identifier) != Some(&type_) =>
@@ -258,114 +267,29 @@ pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check
     Ok(Check { object, identifier: identifier.into(), cost, limits })
 }
 
-/// Returns the policy limits for the `checks` that specify no limits. Each policy, each plan and each identifier
-/// with terms is listed once.
-///
-/// The limits are read from this node's state, which may be slightly stale. Clients enforce them during an outage, so a
-/// policy that appears to be missing is looked up again after a read barrier.
-pub(crate) async fn read_policy_limits(
-    api: &Api,
-    checks: Vec<&Check>,
-) -> Result<Vec<api::AppliedLimits>> {
-    let PolicyLimits { applied, is_complete } =
-        local_policy_limits(api, &checks).map_err(Error::read_failed)?;
-    if is_complete {
-        return Ok(applied);
-    }
-    api.cluster.reads().barrier(deadline::current()).await?;
-    Ok(local_policy_limits(api, &checks).map_err(Error::read_failed)?.applied)
-}
-
-/// The limits of the policies that some checks use.
-struct PolicyLimits {
-    applied: Vec<api::AppliedLimits>,
-    /// Whether all policies were found.
-    is_complete: bool,
-}
-
-/// Looks up the policy limits for `checks` in this node's state.
-fn local_policy_limits(api: &Api, checks: &[&Check]) -> io::Result<PolicyLimits> {
-    let state = api.cluster.state();
-    let now_ms = api.cluster.now_ms();
-    let mut policies = BTreeMap::new();
-    let mut shared = BTreeMap::new();
-    let mut own = BTreeMap::new();
-    for Check { object, identifier, limits, .. } in checks {
-        let CheckLimits::Policy(type_) = limits else { continue };
-        let policy = match policies.entry(type_) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(policy::find(state, object.namespace, type_)?),
-        };
-        let Some(policy) = policy else { continue };
-        let record = terms::find(state, policy, identifier, now_ms)?;
-        let mut plans = vec![None];
-        if !record.terms.is_empty() {
-            let rule = Rule::new(state, policy.clone(), record)?;
-            let stages = iter::successors(Some(&rule), |rule| rule.next.as_deref());
-            plans.extend(stages.clone().map(|rule| rule.terms.plan.clone()));
-            let stages = stages.filter(|rule| !rule.terms.is_empty());
-            let stages = stages.map(|rule| to_applied_limits(type_, Some(identifier), rule));
-            own.insert((type_, identifier), stages.collect::<Vec<_>>());
-        }
-        for plan in plans {
-            if let Entry::Vacant(new) = shared.entry((type_, plan)) {
-                let terms = Terms { plan: new.key().1.clone(), ..Terms::default() };
-                let rule = Rule::new(state, policy.clone(), TermsRecord { terms, updated_ms: 0 })?;
-                new.insert(to_applied_limits(type_, None, &rule));
-            }
-        }
-    }
-    let applied = shared.into_values().chain(own.into_values().flatten()).collect();
-    Ok(PolicyLimits { applied, is_complete: policies.values().all(Option::is_some) })
-}
-
-/// Describes the rule of an identifier or, without one, of a policy or a plan. A billing period alone gives an identifier no
-/// limits of its own, because a fallback does not follow the cluster's periods.
-fn to_applied_limits(type_: &str, identifier: Option<&str>, rule: &Rule) -> api::AppliedLimits {
-    let has_limits =
-        identifier.is_none() || !rule.terms.overrides.is_empty() || rule.terms.caps.is_some();
-    api::AppliedLimits {
-        r#type: type_.to_owned(),
-        identifier: identifier.map(str::to_owned),
-        plan: rule.terms.plan.clone(),
-        limits: match rule.is_blocked() {
-            true => Some(vec![Limit::new(0, 1000)]),
-            false => has_limits.then(|| rule.limits.iter().map(to_fallback_limit).collect()),
-        },
-        expires_time: rule.terms.next_change_ms(),
-    }
-}
-
-/// Returns a limit as a client's fallback should enforce it. A fallback ignores soft limits and knows neither usage nor
-/// credits, so a capped limit becomes a hard one. Its amount may be the cap, because the allowance is often 0.
-fn to_fallback_limit(limit: &Limit) -> Limit {
-    match limit.overage_cap() {
-        Some(cap) => {
-            Limit { requests: limit.requests.max(cap), soft: false, overage: None, ..limit.clone() }
-        }
-        None => limit.clone(),
-    }
-}
-
 /// Builds the response to a reset. If the URL names an object, the response is exactly as in the Durable Objects guide.
 /// For plain `/reset` (`at_root`), it adds `X-RateLimit-Existed`, because a request that omits `type` can select the
 /// wrong limiter.
 fn to_reset_response(
-    result: Result<OperationResult>,
+    results: Result<Vec<Result<OperationResult>>>,
     at_root: bool,
     explain: impl FnOnce(Rejection) -> Error,
 ) -> HttpResult {
-    let OperationResult { outcome, replayed } = result?;
-    match outcome {
-        Outcome::Reset { existed } => {
-            let mut response = json_response(&SuccessResponse { success: true });
-            let existed = HeaderValue::from_static(if existed { "true" } else { "false" });
-            response.headers_mut().extend(at_root.then_some((EXISTED, existed)));
-            Ok(mark_replayed(response, replayed))
-        }
-        Outcome::Rejected(rejection) => Err(Problem(explain(rejection))),
-        other => Err(Problem(error::from_outcome(&other))),
+    let mut had_count = false;
+    let mut is_replay = false;
+    for result in results? {
+        let OperationResult { outcome, replayed } = result?;
+        is_replay |= replayed;
+        had_count |= match outcome {
+            Outcome::Reset { existed } => existed,
+            Outcome::Rejected(rejection) => return Err(Problem(explain(rejection))),
+            other => return Err(Problem(error::from_outcome(&other))),
+        };
     }
+    let mut response = json_response(&SuccessResponse { success: true });
+    let existed = HeaderValue::from_static(if had_count { "true" } else { "false" });
+    response.headers_mut().extend(at_root.then_some((EXISTED, existed)));
+    Ok(mark_replayed(response, is_replay))
 }
 
 /// Builds the response for a decision.

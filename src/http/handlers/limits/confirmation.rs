@@ -66,7 +66,7 @@ pub(super) fn list_reasons(
             let may_be_used = |old: &&Limit| is_in_use || !old.metered;
             for old in record.limits.iter().filter(|old| !limits.contains(old)).filter(may_be_used)
             {
-                let keeps_count = limits.iter().any(|new| new.shares_counter(old));
+                let keeps_count = limits.iter().any(|new| new.continues_count(old));
                 if !keeps_count && matches!(change, Change::Limits(_)) {
                     reasons.push(format!(
                         "The count of {old} would end, because the limit is removed, or its period, algorithm or metering \

@@ -121,7 +121,7 @@ fn diff_policies(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<Pol
     for DomainPolicy { type_, limits, .. } in new {
         let old = stored.remove(type_);
         let goes_on = |limit: &Limit| {
-            old.iter().flat_map(|old| old.limits.iter()).any(|old| old.shares_counter(limit))
+            old.iter().flat_map(|old| old.limits.iter()).any(|old| limit.continues_count(old))
         };
         let from_zero = limits.iter().filter(|limit| !goes_on(limit));
         let change = PolicyChange {

@@ -89,7 +89,11 @@ fn limit_counts(
         overage_cap: None,
         overage: None,
     };
-    let policy = rule.map_or_else(Vec::new, |rule| rule.peek(counters, account, now_ms));
+    let mut rule = rule.cloned();
+    if let Some(rule) = &mut rule {
+        rule.keep_open_time_zones(counters, &[], now_ms);
+    }
+    let policy = rule.as_ref().map_or_else(Vec::new, |rule| rule.peek(counters, account, now_ms));
     let of_policy = policy.iter().map(|(limit, limit_decision)| {
         let shown = shown(limit, counters.get(limit, false, now_ms));
         let count = if limit.metered {

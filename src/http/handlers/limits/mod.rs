@@ -1,10 +1,12 @@
 //! Rate limits: checks and reservations.
 
+mod addresses;
 pub(crate) mod check;
 mod confirmation;
 pub(crate) mod denials;
 pub(crate) mod domains;
 pub(crate) mod envoy;
+pub(crate) mod fallback;
 pub(crate) mod grants;
 pub(crate) mod holds;
 pub(crate) mod limiters;

@@ -17,7 +17,7 @@ use tallykeep_machine::limits::billing::TypeTotals;
 use tallykeep_machine::limits::plan::{self, PlanRecord};
 use tallykeep_machine::limits::policy::{self, PolicyRecord, StoredPolicy};
 use tallykeep_machine::limits::terms;
-use tallykeep_machine::{Operation, Outcome, SINCE_0_5, SetPlan, SetPolicy, View};
+use tallykeep_machine::{Operation, Outcome, SINCE_0_5, SINCE_0_6, SetPlan, SetPolicy, View};
 use tallykeep_primitives::descriptor;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_primitives::limit::Limits;
@@ -38,19 +38,31 @@ use crate::handlers::limits::confirmation::{self, Change};
 use crate::handlers::limits::rejections::{EXAMPLE_LIMIT, describe_missing_policy};
 use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
-use crate::middleware::auth::{add_audit_detail, set_audit_details};
+use crate::middleware::auth::{Restrictions, add_audit_detail, set_audit_details};
 
 /// The policy that a request addresses.
 struct PolicyTarget<'a> {
     binding: &'a Binding,
     type_: String,
+    /// The name of the request's token, for the usage log.
+    author: Option<String>,
 }
 
 impl<'a> PolicyTarget<'a> {
     /// Parses the type from the path, and resolves the binding.
     fn parse(api: &'a Api, uri: &Uri, binding: Option<&str>) -> Result<Self> {
         let type_ = parse_segment(uri, 0, "type")?;
-        Ok(Self { binding: api.bindings.resolve(Class::RateLimiter, binding)?, type_ })
+        Ok(Self {
+            binding: api.bindings.resolve(Class::RateLimiter, binding)?,
+            type_,
+            author: None,
+        })
+    }
+
+    /// Attributes the changes of the policy to the request's token.
+    fn with_author(self, api: &Api, restrictions: &Restrictions) -> Self {
+        let is_supported = api.cluster.progress().borrow().version >= SINCE_0_6;
+        Self { author: restrictions.token_name().filter(|_| is_supported), ..self }
     }
 
     fn find(&self, view: &dyn View) -> io::Result<Option<PolicyRecord>> {
@@ -70,14 +82,16 @@ impl<'a> PolicyTarget<'a> {
     ) -> Operation {
         let namespace = self.binding.namespace.id();
         let type_ = self.type_.clone();
-        Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision, confirm })
+        let author = self.author.clone();
+        Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision, confirm, author })
     }
 
     /// Builds the operation that stores a plan or, without `limits`, removes it.
     fn build_plan_operation(&self, name: &str, limits: Option<LimitChanges>) -> Operation {
         let namespace = self.binding.namespace.id();
         let type_ = self.type_.clone();
-        Operation::SetPlan(SetPlan { namespace, type_, name: name.to_owned(), limits })
+        let author = self.author.clone();
+        Operation::SetPlan(SetPlan { namespace, type_, name: name.to_owned(), limits, author })
     }
 
     /// Calls `read` with the newest state and the policy. Fails with a 404 if there is no policy.
@@ -142,13 +156,15 @@ pub(crate) async fn show(State(api): ApiState, uri: Uri, query: BindingParameter
 /// the change needs a confirmation: see [`confirmation`].
 pub(crate) async fn put(
     State(api): ApiState,
+    restrictions: Restrictions,
     uri: Uri,
     query: StoreParameters,
     headers: HeaderMap,
     body: Payload,
 ) -> HttpResult {
     let policy: NewPolicy = body.parse_strict()?;
-    let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
+    let target =
+        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&api, &restrictions);
     set_audit_details(json!(&policy));
     let revision = expected_revision(&headers)?;
     descriptor::check_type(&target.type_)
@@ -178,11 +194,13 @@ pub(crate) async fn put(
 /// confirmation if the policy has terms, open billing periods or credits.
 pub(crate) async fn delete(
     State(api): ApiState,
+    restrictions: Restrictions,
     uri: Uri,
     query: ConfirmParameters,
     headers: HeaderMap,
 ) -> HttpResult {
-    let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
+    let target =
+        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&api, &restrictions);
     let revision = expected_revision(&headers)?;
     let operation = target.build_operation(revision, None, query.confirm);
     let existed = set_policy(&api, target, operation).await?;
@@ -193,7 +211,7 @@ pub(crate) async fn delete(
 /// the details for the admin audit log, and the counts of its use if it was removed.
 async fn set_policy(
     api: &Api,
-    PolicyTarget { binding, type_ }: PolicyTarget<'_>,
+    PolicyTarget { binding, type_, .. }: PolicyTarget<'_>,
     operation: Operation,
 ) -> Result<bool> {
     let changed = json!({"kind": "policy", "binding": binding.name, "type": type_});
@@ -213,13 +231,15 @@ async fn set_policy(
 /// `PUT /admin/policies/{type}/plans/{plan}`: stores a plan, which applies at once to all identifiers that have it.
 pub(crate) async fn put_plan(
     State(api): ApiState,
+    restrictions: Restrictions,
     uri: Uri,
     query: StoreParameters,
     body: Payload,
 ) -> HttpResult {
     let plan: NewPlan = body.parse_strict()?;
     set_audit_details(json!(&plan));
-    let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
+    let target =
+        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&api, &restrictions);
     let name = parse_segment(&uri, 2, "plan")?;
     let read = |view: &dyn View, record| {
         let policy = target.to_stored(record);
@@ -246,10 +266,12 @@ pub(crate) async fn put_plan(
 /// `DELETE /admin/policies/{type}/plans/{plan}`: deletes a plan that no terms name.
 pub(crate) async fn delete_plan(
     State(api): ApiState,
+    restrictions: Restrictions,
     uri: Uri,
     query: BindingParameters,
 ) -> HttpResult {
-    let target = PolicyTarget::parse(&api, &uri, query.binding.as_deref())?;
+    let target =
+        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&api, &restrictions);
     let name = parse_segment(&uri, 2, "plan")?;
     // A missing policy is a 404, as in the other routes.
     target.read(&api, |_, _| Ok(())).await?;
@@ -261,7 +283,7 @@ pub(crate) async fn delete_plan(
 /// Stores or removes a plan, like [`set_policy`].
 async fn set_plan(
     api: &Api,
-    PolicyTarget { binding, type_ }: PolicyTarget<'_>,
+    PolicyTarget { binding, type_, .. }: PolicyTarget<'_>,
     name: &str,
     operation: Operation,
 ) -> Result<bool> {

@@ -26,7 +26,9 @@ pub(crate) fn explain_check(api: &Api, check: &Check, rejection: Rejection) -> E
             );
         }
         CheckLimits::Policy(type_) => read_limits(api, object.namespace, type_, identifier),
-        CheckLimits::Own(limits) | CheckLimits::OwnWithType(limits, _) => limits.to_vec(),
+        CheckLimits::Own(limits)
+        | CheckLimits::OwnWithType(limits, _)
+        | CheckLimits::OwnUnlessMetered(limits, _) => limits.to_vec(),
     };
     let message = match rejection {
         Rejection::UnknownLimit => describe_unknown_limit(cost.by_name.keys(), &limits),

@@ -26,6 +26,7 @@ use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::deadline;
 
 use super::check::{self, ResponseForm};
+use super::fallback;
 use super::rejections::{self, format_names};
 use crate::base::body::Payload;
 use crate::base::budget::Client;
@@ -58,7 +59,7 @@ pub(crate) async fn reserve_batch(
         |item| build_reservation(&scope, api.client, parse_strict(item)?),
     )?;
     let checks = items.iter().flatten().flat_map(|(all, _)| &all.checks);
-    let policies = check::read_policy_limits(&api, checks.collect()).await?;
+    let policies = fallback::read_policy_limits(&api, checks.collect()).await?;
     let requests = items.iter().map(|item| match item {
         Ok((all, is_single)) => AtomicRequest::new(&api, &all.checks, *is_single),
         Err(_) => {
@@ -101,11 +102,12 @@ fn build_reservation(
     let has_more = r#type.is_some() || config.is_some() || cost.is_some();
     let (checks, is_single) = match (identifier, checks) {
         (Some(identifier), None) => {
-            let one = api::Check { identifier, r#type, config, cost };
+            let one = api::Check { identifier, r#type, config, cost, strict: true };
             (vec![check::build_check(scope, one)?], true)
         }
         (None, Some(checks)) if !has_more => {
-            (collect_checks(checks.into_iter().map(|one| check::build_check(scope, one)))?, false)
+            let build = |one| check::build_check(scope, api::Check { strict: true, ..one });
+            (collect_checks(checks.into_iter().map(build))?, false)
         }
         (None, None) => {
             return Err(Error::invalid_field("missing field `identifier`, or `checks`"));
@@ -200,7 +202,7 @@ pub(crate) async fn check_atomically(
 ) -> Response {
     let mut request = AtomicRequest::new(api, &all.checks, is_single);
     let respond = async {
-        let policies = check::read_policy_limits(api, all.checks.iter().collect()).await?;
+        let policies = fallback::read_policy_limits(api, all.checks.iter().collect()).await?;
         let executed = api.proposer.execute(key, Operation::CheckAll(all)).await?;
         let (shown, deciding) = request.describe(api, executed.outcome)?;
         let shown = AtomicDecision { policies, ..shown };
@@ -266,13 +268,18 @@ fn explain_unknown_limits(
         Ok(record) => record.and_then(|record| record.open),
         Err(error) => return (Error::read_failed(error), Vec::new()),
     };
-    let (Some(open), Settlement::Commit { cost: Some(cost), .. }) = (open, settlement) else {
+    let (Some(mut open), Settlement::Commit { cost: Some(cost), .. }) = (open, settlement) else {
         return (Code::UnknownLimit.into(), Vec::new());
     };
+    if let Err(error) =
+        open.include_unreserved_limits(api.cluster.state(), cost, api.cluster.now_ms())
+    {
+        return (Error::read_failed(error), Vec::new());
+    }
     let unknown = Vec::from_iter(open.list_unreserved_limits(cost).cloned());
     let message = format!(
-        "the cost names {}, but the reservation includes only these named limits: {}. Correct the name, or reserve that \
-         limit too, if only with a cost of 0",
+        "the cost names {}, but the reservation includes only these named limits: {}. Correct the name. If several checks \
+         have a metered limit of that name, reserve it in the one to bill, if only with a cost of 0",
         format_names(&unknown),
         format_names(BTreeSet::from_iter(open.list_limit_names())),
     );

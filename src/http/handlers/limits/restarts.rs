@@ -6,7 +6,7 @@ use tallykeep_primitives::limit::Limit;
 /// Lists the limits of `after` whose counts start from zero when they replace `before`.
 pub(super) fn list_for_change(before: &[Limit], after: &[Limit]) -> Vec<String> {
     let is_new =
-        |new: &&Limit| !before.is_empty() && !before.iter().any(|old| old.shares_counter(new));
+        |new: &&Limit| !before.is_empty() && !before.iter().any(|old| new.continues_count(old));
     after.iter().filter(is_new).map(Limit::to_string).collect()
 }
 
@@ -51,7 +51,12 @@ mod tests {
             ("1/month", "minute=1/1m month=1/month", "minute=1/1m month=1/month"),
             ("month=1/month", "2/month", "2/month"),
             ("1/30days", "1/month", "1/month"),
-            ("1/day", "1/day,timezone=Asia/Tokyo", "1/day,timezone=Asia/Tokyo"),
+            ("1/day", "1/day,timezone=Asia/Tokyo", ""),
+            (
+                "a=1/day,metered",
+                "a=1/day,timezone=Asia/Tokyo,metered",
+                "a=1/day,timezone=Asia/Tokyo,metered",
+            ),
             ("1/1h", "1/1h,token-bucket", "1/1h,token-bucket"),
         ] {
             let restarted = list_for_change(&limits(before), &limits(after));

@@ -17,7 +17,7 @@ use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::terms::{Term, TermsChange};
 
 use super::rejections::{EXAMPLE_LIMIT, describe_missing_policy, format_names};
-use super::{confirmation, envoy};
+use super::{addresses, confirmation, envoy};
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::IdentifierParameters;
 use crate::base::response::json_response;
@@ -89,14 +89,35 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
         }
         mismatch => mismatch.map(|mismatch| mismatch.reason),
     };
-    let set =
-        SetTerms { namespace, change: change.clone(), author: scope.restrictions.token_name() };
+    let network_change = extend_block_to_network(&change);
+    if let Some(network) = &network_change {
+        scope.allowed_limiter(Some(r#type), &network.identifier)?;
+    }
+    let build_operation = |change| {
+        let author = scope.restrictions.token_name();
+        Operation::SetTerms(SetTerms { namespace, change, author }.into())
+    };
     let OperationResult { outcome, replayed } =
-        api.proposer.execute(key, Operation::SetTerms(set.into())).await?;
+        api.proposer.execute(key, build_operation(change.clone())).await?;
     match outcome {
         Outcome::Done => {
             let (after, _) = read_terms(&api, namespace, r#type, identifier).await?;
-            let warning = warning.or(after.warning);
+            let mut warnings = Vec::from_iter(warning.or(after.warning.clone()));
+            // This is a command of its own, because it must not be applied if the first is rejected.
+            if let Some(network) = network_change {
+                let name = network.identifier.clone();
+                let key = key.map(|key| key.derive_for_part(1));
+                match api.proposer.execute(key, build_operation(network)).await {
+                    Ok(OperationResult { outcome: Outcome::Done, .. }) => {}
+                    _ => return Err(Error::unknown_outcome().into()),
+                }
+                let verb = if change.block.is_some() { "blocked" } else { "unblocked" };
+                warnings.push(format!(
+                    "{}, which the middleware counts for this address, is {verb} too",
+                    &*name
+                ));
+            }
+            let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
             Ok(mark_replayed(json_response(&TermsResponse { warning, ..after }), replayed))
         }
         Outcome::Rejected(Rejection::UnknownPlan) => {
@@ -113,6 +134,20 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
         }
         other => Err(error::from_outcome(&other).into()),
     }
+}
+
+/// If `change` blocks or unblocks an IP address, returns the same change for the identifier that the middleware counts.
+fn extend_block_to_network(change: &TermsChange) -> Option<TermsChange> {
+    let remove = Vec::from_iter(change.remove.iter().copied().filter(|term| *term == Term::Block));
+    if change.block.is_none() && remove.is_empty() {
+        return None;
+    }
+    let network = addresses::find_network(&change.identifier)?;
+    Some(TermsChange {
+        block: change.block,
+        remove,
+        ..TermsChange::new(change.r#type.clone(), network)
+    })
 }
 
 /// Checks that every part of `change` can have the effect that it states.

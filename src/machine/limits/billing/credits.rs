@@ -111,6 +111,8 @@ impl LoadedMeter<'_> {
         let now_ms = self.now_ms;
         let period_index = self.open_period(usage.at_ms)?;
         let mut expired_max = usage.reserved.min(self.meter.credit_room());
+        let end_ms = self.meter.periods[period_index].end_ms;
+        let mut valid_max = self.meter.spendable_credits(&self.meter.limit, end_ms, now_ms);
         let mut drawn = 0;
         let mut returned = 0;
         for grant in &mut self.meter.grants {
@@ -118,7 +120,7 @@ impl LoadedMeter<'_> {
                 Some(expires_ms) if usage.at_ms < expires_ms => {
                     take(&mut expired_max, grant.unused().min(max - drawn))
                 }
-                _ => grant.balance_at(now_ms).min(max - drawn),
+                _ => take(&mut valid_max, grant.balance_at(now_ms).min(max - drawn)),
             };
             // What the balance does not cover was recorded as expired, and must return before it is used.
             returned += amount - take(&mut grant.balance, amount);

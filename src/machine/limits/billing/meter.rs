@@ -8,14 +8,15 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::calendar::TimeZone;
-use tallykeep_primitives::codec;
 use tallykeep_primitives::limit::Limit;
 use tallykeep_primitives::usage::{
     Action, Credits, Grant, GrantState, Payment, Returned, Statement,
 };
+use tallykeep_primitives::{binary_layout, codec};
 
 use super::BillingRecord;
 use super::credits::{Draw, order_of_use};
+use super::late_holds::LateHolds;
 use crate::audit::entry::day_name;
 use crate::keys;
 use crate::limits::calendar;
@@ -26,6 +27,7 @@ const LATER_PERIODS_MAX: usize = 1024;
 
 /// The stored state of one metered limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Meter {
     /// The limit as it last applied. It defines new periods, even after the policy has dropped it.
     pub limit: Limit,
@@ -47,10 +49,27 @@ pub struct Meter {
     pub stated_balance: u64,
     /// The end of that statement's period, in ms since the Unix epoch.
     pub stated_until_ms: u64,
+    /// The fields that [`crate::SINCE_0_6`] has added. Reading the account creates them, from that version on.
+    pub additions: Option<MeterAdditions>,
+}
+
+binary_layout!(Meter {
+    limit, plan + additions, periods, grants, refilled, is_balance_counted, holds, last_remaining, stated_balance,
+    stated_until_ms,
+});
+
+/// Fields of a [`Meter`] that share one place in its layout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeterAdditions {
+    /// The part of [`Meter::holds`] that belongs to ended periods, oldest first.
+    pub late_holds: Vec<LateHolds>,
+    /// Whether a denial has caused a `low_balance` notice, and the balance has not risen since.
+    pub awaits_top_up: bool,
 }
 
 /// One period of a meter. A closed period is a row of its own, so that late usage finds its bounds and its allowance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct PeriodUsage {
     /// The start, inclusive, in ms since the Unix epoch.
     pub start_ms: u64,
@@ -78,7 +97,14 @@ pub struct PeriodUsage {
     pub has_statement: bool,
     /// What is not in a statement yet.
     pub sums: Sums,
+    /// The cost whose denial has caused a `low_balance` notice, until a cost that large is allowed.
+    pub denied_cost: Option<u64>,
 }
+
+binary_layout!(PeriodUsage {
+    start_ms, end_ms, time_zone, plan + denied_cost, allowance, paid, draws, was_reserved, is_exhausted, alerted, has_ended,
+    has_statement, sums,
+});
 
 /// The amounts of a [`Statement`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,7 +176,11 @@ impl PeriodUsage {
 
     /// Returns true if the period can be dropped without a trace.
     pub(super) fn is_unused(&self) -> bool {
-        self.sums == Sums::default() && !self.was_reserved && !self.is_exhausted && !self.has_ended
+        self.sums == Sums::default()
+            && !self.was_reserved
+            && !self.is_exhausted
+            && !self.has_ended
+            && self.denied_cost.is_none()
     }
 }
 
@@ -185,6 +215,7 @@ impl Meter {
             holds: 0,
             stated_balance: 0,
             stated_until_ms: 0,
+            additions: None,
         }
     }
 
@@ -217,7 +248,7 @@ impl Meter {
     }
 
     /// Returns the unused allowance plus the credits at `now_ms`, ignoring holds.
-    fn remaining_at(&self, now_ms: u64) -> u64 {
+    pub(super) fn remaining_at(&self, now_ms: u64) -> u64 {
         let period = self.periods.iter().find(|period| period.contains(now_ms));
         let used = period.map_or(0, |period| period.paid.allowance);
         self.limit.requests.saturating_sub(used).saturating_add(self.balance_at(now_ms))
@@ -243,7 +274,7 @@ impl Meter {
             let end_ms = end_ms.min(next_start_ms);
             if !period.continues_in(start_ms..end_ms, now_ms) {
                 period.end_ms = now_ms;
-                period.has_ended = true;
+                self.end_period(index, None);
                 return true;
             }
             period.end_ms = end_ms;
@@ -290,6 +321,9 @@ impl Meter {
             balance => grant.state == GrantState::Active && balance <= grant.unused(),
         };
         assert!(grants.iter().all(can_pay), "a grant has ended or is overfull: {self:?}");
+        let late_holds = self.additions.iter().flat_map(|additions| &additions.late_holds);
+        let late_held: u128 = late_holds.map(|holds| u128::from(holds.held)).sum();
+        assert!(late_held <= self.holds, "a hold has outlasted its reservation: {self:?}");
         let is_ordered = grants.is_sorted_by_key(order_of_use);
         assert!(is_ordered, "the grants are out of order: {self:?}");
     }
@@ -592,21 +626,10 @@ impl LoadedMeter<'_> {
         }
     }
 
-    /// Logs each threshold that the remaining allowance and credits have newly fallen to.
-    fn log_low_balance_alerts(&mut self) {
-        let remaining = self.meter.remaining_at(self.now_ms);
-        for &threshold in self.meter.limit.alert_remaining.iter().rev() {
-            if remaining <= threshold && threshold < self.meter.last_remaining {
-                let limit = self.meter.limit.key().into_owned();
-                self.actions.push(Action::LowBalance { limit, threshold, remaining });
-            }
-        }
-        self.meter.last_remaining = remaining;
-    }
-
     /// Holds `cost` for a new reservation, and returns its claim.
     pub(crate) fn reserve(&mut self, cost: u64) -> io::Result<MeteredClaim> {
         self.current_period()?.was_reserved = true;
+        self.record_admission(cost)?;
         self.meter.holds += u128::from(cost);
         Ok(MeteredClaim { limit: self.meter.limit.clone(), reserved: cost, held: cost })
     }

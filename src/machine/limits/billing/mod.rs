@@ -13,6 +13,8 @@
 
 mod credits;
 mod grant;
+mod late_holds;
+mod low_balance;
 mod meter;
 
 use std::collections::BTreeMap;
@@ -39,13 +41,15 @@ use crate::format::{
 use crate::object::NamespaceId;
 use crate::outcome::{CappedOverage, LimitDecision, Outcome, Rejection};
 use crate::table::{Table, View, corrupt, read};
-use crate::{SettingsRecord, Transaction, keys};
+use crate::{SINCE_0_6, SettingsRecord, Transaction, keys};
 
 pub use credits::Draw;
 pub use grant::FinishedGrant;
 pub(crate) use grant::{change_grant, remove_finished_grant};
+pub use late_holds::LateHolds;
+pub(crate) use low_balance::notify_denial;
 pub(super) use meter::Usage;
-pub use meter::{Meter, MeteredClaim, PeriodUsage, Sums};
+pub use meter::{Meter, MeterAdditions, MeteredClaim, PeriodUsage, Sums};
 
 /// The stored state that all accounts share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,7 +187,8 @@ impl Account {
 
         let balance = balance_at(now_ms);
         let paid = period.map(|period| period.paid).unwrap_or_default();
-        let prepaid = limit.requests.saturating_sub(paid.allowance).saturating_add(balance);
+        let unused_allowance = limit.requests.saturating_sub(paid.allowance);
+        let prepaid = unused_allowance.saturating_add(balance);
         let unused_cap = limit.unused_cap(paid.overage);
         let unspent = prepaid.saturating_add(unused_cap);
         let held = meter.map_or(0, Meter::held);
@@ -219,7 +224,9 @@ impl Account {
         let balance = limit.period.is_some().then_some(balance.min(remaining_prepaid));
         let newly_held = if matches!(mode, CountMode::Reserved(_)) { counted } else { 0 };
         let overage = limit.overage_cap().map(|cap| {
-            let new_overage = (counted - newly_held).saturating_sub(prepaid);
+            let credits = meter.map_or(0, |meter| meter.spendable_credits(limit, reset_ms, now_ms));
+            let new_overage =
+                (counted - newly_held).saturating_sub(unused_allowance.saturating_add(credits));
             CappedOverage { cap, used: paid.overage.saturating_add(new_overage).min(REQUESTS_MAX) }
         });
         LimitDecision {
@@ -282,6 +289,9 @@ impl<'a> LoadedAccount<'a> {
 
         for index in 0..billed.account.meters.len() {
             let mut loaded = billed.meter_at(&tx.rows, index);
+            if *tx.version >= SINCE_0_6 {
+                loaded.meter.additions.get_or_insert_default();
+            }
             loaded.correct_times()?;
             loaded.expire_grants(tx.confirmed_ms())?;
             billed.end_past_periods(&tx.rows, index)?;
@@ -311,20 +321,23 @@ impl<'a> LoadedAccount<'a> {
     fn end_past_periods(&mut self, view: &dyn View, index: usize) -> io::Result<()> {
         let Account { type_, meters } = &mut self.account;
         let meter = &mut meters[index];
-        for period in &mut meter.periods {
+        for position in 0..meter.periods.len() {
+            let period = &mut meter.periods[position];
             if period.has_ended || self.now_ms < period.end_ms {
                 continue;
             }
             // The plan may have changed between the period's last request and its end.
             let rule = Rule::load(view, self.namespace, type_, self.identifier, period.end_ms - 1)?;
+            let mut ended_under = None;
             if let Some(rule) = rule
                 && rule.changed_ms < period.end_ms
                 && let Some(limit) = rule.find_by_counter(&meter.limit)
             {
                 period.allowance = limit.requests;
                 period.plan.clone_from(&rule.terms.plan);
+                ended_under = Some(limit.clone());
             }
-            period.has_ended = true;
+            meter.end_period(position, ended_under.as_ref());
         }
         Ok(())
     }
@@ -417,6 +430,7 @@ impl<'a> LoadedAccount<'a> {
         }
         for index in 0..self.account.meters.len() {
             self.meter_at(&tx.rows, index).log_alerts();
+            self.account.meters[index].update_late_holds();
             self.close_periods(tx, index)?;
             self.store_finished_grants(tx, index)?;
             if cfg!(debug_assertions) {
@@ -620,8 +634,7 @@ pub(super) fn settle(
     let mut billed = LoadedAccount::read(tx, part.object.namespace, type_, &part.identifier)?;
     for MeteredClaim { limit, reserved, held } in &mut part.claims.metered {
         let mut loaded = billed.meter(&tx.rows, &rule, limit);
-        loaded.meter.holds -= u128::from(*held);
-        *held = 0;
+        loaded.meter.release_hold(mem::take(held), part.created_ms);
         let cost = limiter::actual_cost(limit, *reserved, cost);
         let reserved = if has_expired { 0 } else { *reserved };
         loaded.bill(Usage { cost, at_ms, reserved, author })?;

@@ -6,12 +6,14 @@
 use tallykeep_primitives::cost::Cost;
 
 use super::rule::RuleDecision;
-use super::{Claims, CountMode, LimitClaim, LoadedCell, ReservationRef, Rule, check_quota};
-use crate::Transaction;
+use super::{
+    Claims, CountMode, Counters, LimitClaim, LoadedCell, ReservationRef, Rule, check_quota,
+};
 use crate::command::Check;
 use crate::error::ApplyResult;
 use crate::limits::billing::{Account, LoadedAccount, NO_ACCOUNT, Usage};
 use crate::outcome::Decision;
+use crate::{SINCE_0_6, Transaction};
 
 /// The result of a check that was allowed or denied.
 pub(crate) struct Checked {
@@ -23,7 +25,18 @@ pub(crate) struct Checked {
 /// Decides a request, and counts it if all its limits allow it. A charge is always counted. A check with cost 0 (a peek)
 /// changes nothing.
 pub(crate) fn check(tx: &mut Transaction, check: &Check, mode: CountMode) -> ApplyResult<Checked> {
-    let evaluation = Evaluation::new(tx, check, &check.cost, mode)?;
+    check_among(tx, check, &[], mode)
+}
+
+/// Like [`check`], for one of the `checks` of an atomic request.
+pub(crate) fn check_among(
+    tx: &mut Transaction,
+    check: &Check,
+    checks: &[Check],
+    mode: CountMode,
+) -> ApplyResult<Checked> {
+    let rule = Rule::for_check(tx, check, tx.now_ms())?;
+    let evaluation = Evaluation::with_rule(tx, check, checks, rule, &check.cost, mode)?;
     let decision = match mode {
         CountMode::Checked | CountMode::Hit if check.cost.is_zero() => {
             evaluation.probe_quotas(tx)?
@@ -33,7 +46,7 @@ pub(crate) fn check(tx: &mut Transaction, check: &Check, mode: CountMode) -> App
             return evaluation.reserve(tx, &check.cost, reservation);
         }
         CountMode::Checked | CountMode::Hit | CountMode::Charged => {
-            evaluation.bill(tx, &check.cost)?
+            evaluation.bill(tx, &check.cost, mode)?
         }
     };
     Ok(Checked { decision, claims: Claims::default() })
@@ -47,7 +60,7 @@ pub(crate) fn reserve_with_rule(
     reservation: ReservationRef,
 ) -> ApplyResult<Checked> {
     let mode = CountMode::Reserved(reservation);
-    let evaluation = Evaluation::with_rule(tx, check, rule, &check.cost, mode)?;
+    let evaluation = Evaluation::with_rule(tx, check, &[], rule, &check.cost, mode)?;
     if !evaluation.is_allowed() {
         return Ok(Checked { decision: evaluation.decision, claims: Claims::default() });
     }
@@ -60,13 +73,16 @@ pub(crate) fn peek(tx: &Transaction, check: &Check) -> ApplyResult<Decision> {
     Ok(evaluation.decision)
 }
 
-/// Returns the decision that the next request would get, and stores the side effects of a denial of `check`.
+/// Returns the decision that the next request would get, and stores the side effects of a denial of `check`, which is one of the
+/// `checks` of an atomic request.
 pub(crate) fn peek_after_denial(
     tx: &mut Transaction,
     check: &Check,
+    checks: &[Check],
     mode: CountMode,
 ) -> ApplyResult<Decision> {
-    let evaluation = Evaluation::new(tx, check, &Cost::new(0), mode)?;
+    let rule = Rule::for_check(tx, check, tx.now_ms())?;
+    let evaluation = Evaluation::with_rule(tx, check, checks, rule, &Cost::new(0), mode)?;
     evaluation.store_denial(tx)
 }
 
@@ -87,6 +103,25 @@ pub(crate) fn charge_denied(tx: &mut Transaction, check: &Check) -> ApplyResult<
     Ok(())
 }
 
+/// Applies [`Rule::keep_open_time_zones`] to the rule of `check`, which may be one of the `checks` of an atomic request.
+pub(super) fn keep_open_time_zones(
+    tx: &Transaction,
+    rule: &mut Rule,
+    counters: &Counters,
+    check: &Check,
+    checks: &[Check],
+    now_ms: u64,
+) {
+    if *tx.version < SINCE_0_6 || counters.0.iter().all(|stored| stored.limit.period.is_none()) {
+        return;
+    }
+    let shares_cell =
+        |other: &&Check| other.object.id == check.object.id && other.identifier == check.identifier;
+    let own_limits = checks.iter().filter(shares_cell).filter_map(|other| other.limits.own());
+    let request = Vec::from_iter(own_limits.flat_map(|limits| limits.iter()));
+    rule.keep_open_time_zones(counters, &request, now_ms);
+}
+
 /// A check that is decided, but whose effects are not stored yet.
 struct Evaluation<'a> {
     rule: Rule<'a>,
@@ -103,13 +138,14 @@ impl<'a> Evaluation<'a> {
     /// Decides `cost` under the limits that `check` consults.
     fn new(tx: &Transaction, check: &'a Check, cost: &Cost, mode: CountMode) -> ApplyResult<Self> {
         let rule = Rule::for_check(tx, check, tx.now_ms())?;
-        Self::with_rule(tx, check, rule, cost, mode)
+        Self::with_rule(tx, check, &[], rule, cost, mode)
     }
 
     fn with_rule(
         tx: &Transaction,
         check: &'a Check,
-        rule: Rule<'a>,
+        checks: &[Check],
+        mut rule: Rule<'a>,
         cost: &Cost,
         mode: CountMode,
     ) -> ApplyResult<Self> {
@@ -119,6 +155,7 @@ impl<'a> Evaluation<'a> {
         } else {
             LoadedCell::read(tx, &check.object, &check.identifier)?
         };
+        keep_open_time_zones(tx, &mut rule, &loaded.cell.counters, check, checks, now_ms);
         let billed = LoadedAccount::for_check(tx, check, &rule)?;
         let account = match &billed {
             Some(billed) => &billed.account,
@@ -173,7 +210,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Stores the counts of an allowed request, and bills it to the metered limits.
-    fn bill(self, tx: &mut Transaction, cost: &Cost) -> ApplyResult<Decision> {
+    fn bill(self, tx: &mut Transaction, cost: &Cost, mode: CountMode) -> ApplyResult<Decision> {
         self.check_account_quota(tx)?;
         if self.is_changed {
             self.loaded.write(tx)?;
@@ -182,6 +219,9 @@ impl<'a> Evaluation<'a> {
             for limit in self.rule.metered_limits() {
                 let mut meter = billed.meter(&tx.rows, &self.rule, limit);
                 meter.bill(Usage::new(cost.for_limit(limit), tx.now_ms()))?;
+                if mode != CountMode::Charged {
+                    meter.record_admission(cost.for_limit(limit))?;
+                }
             }
             billed.write(tx)?;
         }

@@ -52,6 +52,24 @@ impl Counters {
         }
     }
 
+    /// If `limit` has no open window of its own, returns the limit of one that differs only in its time zone. The windows of
+    /// `request`, which contains the other limits of the same request, are left out.
+    pub(super) fn find_in_other_zone<'a>(
+        &self,
+        limit: &Limit,
+        request: impl Iterator<Item = &'a Limit> + Clone,
+        now_ms: u64,
+    ) -> Option<&Limit> {
+        if limit.period.is_none() || self.find_index(limit, false, now_ms).is_some() {
+            return None;
+        }
+        let open = self.0.iter().filter(|stored| now_ms < stored.counter.ends_ms());
+        open.map(|stored| &stored.limit).find(|stored| {
+            limit.continues_count(stored)
+                && !request.clone().any(|used| used.shares_counter(stored))
+        })
+    }
+
     /// Evaluates a request against one limit of `rule`. Returns the decision, and the new counter if it changes.
     pub(super) fn evaluate(
         &self,

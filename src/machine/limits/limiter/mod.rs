@@ -41,9 +41,11 @@ use crate::keys::{self, SteadyAlarm, split_cell};
 use crate::object::{LimiterSize, ObjectRecord, ObjectRef, ObjectState};
 use crate::outcome::{Outcome, Rejection, TickStats};
 use crate::table::{Table, View, corrupt, read};
-use crate::{SteadyMs, Transaction};
+use crate::{SINCE_0_6, SteadyMs, Transaction};
 
-pub(crate) use check::{Checked, charge_denied, check, peek, peek_after_denial, reserve_with_rule};
+pub(crate) use check::{
+    Checked, charge_denied, check, check_among, peek, peek_after_denial, reserve_with_rule,
+};
 pub use concurrency::Concurrency;
 pub use counter::Counter;
 pub use counters::{Counters, LimitCounter};
@@ -209,7 +211,16 @@ pub(crate) fn settle_reserved(
     counters.remove_expired(now_ms);
     let before = counters.clone();
 
-    for claim in &mut part.claims.unmetered {
+    // The reservation's window may have been followed by one in another time zone.
+    let claims = &mut part.claims.unmetered;
+    for index in (0..claims.len()).filter(|_| *tx.version >= SINCE_0_6) {
+        let limits = claims.iter().map(|claim| &claim.limit);
+        if let Some(open) = counters.find_in_other_zone(&claims[index].limit, limits, now_ms) {
+            claims[index].limit.time_zone.clone_from(&open.time_zone);
+        }
+    }
+
+    for claim in claims {
         let cost = cost_of(claim);
         // The mark is removed, so that a commit after an expiry does not refund the surplus again.
         if let Some(mark) = claim.mark.take()
@@ -417,7 +428,10 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> ApplyResult<Outco
             unmatched.push(name.clone());
         }
     }
-    let rule = validate_refund(tx, refund, &unmatched)?;
+    let mut rule = validate_refund(tx, refund, &unmatched)?;
+    if let Some(rule) = rule.as_mut().filter(|_| *tx.version >= SINCE_0_6) {
+        rule.keep_open_time_zones(counters, &[], now_ms);
+    }
 
     // The metered limits can reject the refund, so they are evaluated before anything is written.
     let mut metered = BTreeMap::new();
@@ -474,12 +488,10 @@ fn validate_refund<'a>(
     let Refund { scope, object, identifier, .. } = refund;
     let load_rule = |type_| Rule::load(&tx.rows, object.namespace, type_, identifier, tx.now_ms());
     let rule = match scope {
-        RefundScope::Charged(CheckLimits::Own(limits) | CheckLimits::OwnWithType(limits, _)) => {
-            Some(Rule::from_config(limits))
-        }
         RefundScope::Charged(CheckLimits::Policy(type_)) | RefundScope::Billed { type_, .. } => {
             load_rule(type_)?
         }
+        RefundScope::Charged(limits) => limits.own().map(|limits| Rule::from_config(limits)),
         RefundScope::All(Some(type_)) if !unmatched.is_empty() => load_rule(type_)?,
         RefundScope::All(_) => None,
     };

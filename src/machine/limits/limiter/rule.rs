@@ -164,7 +164,15 @@ impl<'a> Rule<'a> {
     pub(crate) fn for_check(tx: &Transaction, check: &'a Check, now_ms: u64) -> ApplyResult<Self> {
         let Check { object, identifier, cost, limits } = check;
         let rule = match limits {
-            CheckLimits::Own(limits) | CheckLimits::OwnWithType(limits, _) => {
+            CheckLimits::OwnUnlessMetered(_, type_)
+                if policy::find_cached(tx, object.namespace, type_, PolicyRecord::is_metered)?
+                    .is_some() =>
+            {
+                return Err(Rejection::MeteredPolicy.into());
+            }
+            CheckLimits::Own(limits)
+            | CheckLimits::OwnWithType(limits, _)
+            | CheckLimits::OwnUnlessMetered(limits, _) => {
                 Some(Self::from_config(limits).with_block(tx, check, now_ms)?)
             }
             CheckLimits::Policy(type_) => {
@@ -198,6 +206,20 @@ impl<'a> Rule<'a> {
         }
         if let Some(next) = &mut self.next {
             next.retain_limits(keep);
+        }
+    }
+
+    /// Gives each calendar limit the time zone of its open window, so that a new zone applies only from the window's end (rule 8).
+    /// `request` contains the other limits under which the same request counts this identifier.
+    pub fn keep_open_time_zones(&mut self, counters: &Counters, request: &[&Limit], now_ms: u64) {
+        for index in 0..self.limits.len() {
+            let limits = self.limits.iter().chain(request.iter().copied());
+            if let Some(open) = counters.find_in_other_zone(&self.limits[index], limits, now_ms) {
+                self.limits.to_mut()[index].time_zone.clone_from(&open.time_zone);
+            }
+        }
+        if let Some(next) = &mut self.next {
+            next.keep_open_time_zones(counters, request, now_ms);
         }
     }
 

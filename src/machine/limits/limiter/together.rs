@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use super::check::keep_open_time_zones;
 use super::rule::round_retry_ms;
 use super::{CountMode, Counters, Rule, load_counters};
 use crate::Transaction;
@@ -119,6 +120,7 @@ fn simulate_checks<'a>(
         };
         rule.retain_limits(&|limit| !limit.metered);
         let counters = cells.entry(cell_key(check)).or_default();
+        keep_open_time_zones(tx, &mut rule, counters, check, checks, at_ms);
         let Ok(decided) = rule.decide(counters, &NO_ACCOUNT, &check.cost, mode, at_ms) else {
             return Ok(Vec::new());
         };

@@ -28,9 +28,10 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use tallykeep_primitives::bounds;
 use tallykeep_primitives::limit::OnExpiry;
+use tallykeep_primitives::{binary_layout, bounds};
 
+use super::billing;
 use super::limiter::{self, Checked, Claims, CountMode, ReservationRef, Rule};
 use crate::cluster::clock::Clock;
 use crate::cluster::idempotency::KeyUsage;
@@ -41,7 +42,7 @@ use crate::object::{NamespaceId, ObjectId, ObjectRef};
 use crate::outcome::{Decision, NewReservation, Outcome, Rejection, Reservation, ReservationState};
 use crate::records::OPEN_RESERVATIONS;
 use crate::table::{Overlay, Table, View, corrupt, read};
-use crate::{SINCE_0_4, SteadyMs, Transaction, keys};
+use crate::{SINCE_0_4, SINCE_0_6, SteadyMs, Transaction, keys};
 
 pub(crate) use expiry::{expire_due, next_deadline_ms, next_scan_due_ms, remove_abandoned};
 pub(crate) use settlement::settle;
@@ -88,6 +89,7 @@ pub struct Unsettled {
 
 /// What a reservation has counted for one identifier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ReservedCounts {
     /// The limiter.
     pub object: ObjectRef,
@@ -99,7 +101,11 @@ pub struct ReservedCounts {
     pub created_ms: u64,
     /// What the reservation holds of each limit.
     pub claims: Claims,
+    /// The type that a check with its own limits has stated. Its blocks apply when the reservation is admitted again.
+    pub stated_type: Option<String>,
 }
+
+binary_layout!(ReservedCounts { object, identifier, policy + stated_type, created_ms, claims });
 
 /// The stored totals of all reservations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,9 +189,12 @@ fn create(
 ) -> NewReservation {
     let mut parts = Vec::with_capacity(checks.len());
     for (check, claims) in checks.iter().zip(claims) {
-        let policy = match &check.limits {
-            CheckLimits::Policy(type_) => Some(type_.clone()),
-            CheckLimits::Own(_) | CheckLimits::OwnWithType(..) => None,
+        let (policy, stated_type) = match &check.limits {
+            CheckLimits::Policy(type_) => (Some(type_.clone()), None),
+            CheckLimits::Own(_) => (None, None),
+            CheckLimits::OwnWithType(_, type_) | CheckLimits::OwnUnlessMetered(_, type_) => {
+                (None, (*tx.version >= SINCE_0_6).then(|| type_.clone()))
+            }
         };
         parts.push(ReservedCounts {
             object: check.object.clone(),
@@ -193,6 +202,7 @@ fn create(
             policy,
             created_ms: tx.now_ms(),
             claims,
+            stated_type,
         });
     }
 
@@ -235,7 +245,7 @@ fn check_each(
 ) -> ApplyResult<Vec<Checked>> {
     let mut results = Vec::with_capacity(checks.len());
     for (position, check) in (0..).zip(checks) {
-        match catch_rejection(limiter::check(tx, check, mode))? {
+        match catch_rejection(limiter::check_among(tx, check, checks, mode))? {
             Ok(checked) => results.push(checked),
             Err(rejection) => return Err(ApplyError::for_check(position, rejection)),
         }
@@ -244,7 +254,7 @@ fn check_each(
 }
 
 /// After an atomic check was denied and rolled back, recomputes the decisions of its allowed checks, so that they
-/// report the right number of remaining requests.
+/// report the right number of remaining requests. Also stores the side effects of the denial.
 fn recompute_decisions(
     tx: &mut Transaction,
     checks: &[Check],
@@ -252,7 +262,8 @@ fn recompute_decisions(
     decisions: &mut [Decision],
 ) -> io::Result<()> {
     for (check, decision) in checks.iter().zip(decisions) {
-        let next = catch_rejection(limiter::peek_after_denial(tx, check, mode))?;
+        let next = catch_rejection(limiter::peek_after_denial(tx, check, checks, mode))?;
+        billing::notify_denial(tx, check, decision)?;
         if let Ok(next) = next
             && decision.limit_decision.allowed
         {
@@ -310,9 +321,10 @@ impl ReservationRecord {
 }
 
 impl ReservedCounts {
-    /// Returns the type of the policy, or else the type in the limiter's name.
+    /// Returns the type that the check has stated, or else the type in the limiter's name.
     pub fn find_type(&self) -> Option<String> {
-        self.policy.clone().or_else(|| self.object.find_type(&self.identifier).map(Into::into))
+        let stated = self.policy.as_ref().or(self.stated_type.as_ref());
+        stated.cloned().or_else(|| self.object.find_type(&self.identifier).map(Into::into))
     }
 
     /// Returns the reserved cost of each limit, by the limit's key.

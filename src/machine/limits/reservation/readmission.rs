@@ -16,7 +16,7 @@ use crate::limits::limiter::{self, Checked, Claims, ReservationRef, Rule};
 use crate::outcome::{Decision, Outcome, Rejection, ReservationState};
 use crate::table::{Table, corrupt};
 
-/// Makes an expired reservation active if all its parts are allowed. Otherwise returns a denial, and changes nothing.
+/// Makes an expired reservation active if all its parts are allowed. Otherwise returns a denial, and reserves nothing.
 pub(super) fn readmit(
     tx: &mut Transaction,
     id: &[u8; 16],
@@ -34,14 +34,22 @@ pub(super) fn readmit(
     let mark = ReservationRef { number, until_ms: tx.clock().to_unix_ms(expires_ms) };
 
     let readmit_parts = |tx: &mut Transaction| {
-        let mut decisions = Vec::new();
+        let mut denials = Vec::new();
         for part in &mut open.parts {
-            decisions.push(part.readmit(tx, mark)?);
+            let check = part.rebuild_check();
+            let decision = part.readmit(tx, &check, mark)?;
+            if !decision.limit_decision.allowed {
+                denials.push((check, decision));
+            }
         }
-        let denials = decisions.into_iter().filter(|decision| !decision.limit_decision.allowed);
-        Ok(denials.min_by_key(|denial| denial.limit_decision.reason))
+        Ok(denials)
     };
-    if let Some(denial) = tx.run_with_savepoint(readmit_parts, Option::is_none)? {
+    let denials = tx.run_with_savepoint(readmit_parts, Vec::is_empty)?;
+    for (check, denial) in &denials {
+        billing::notify_denial(tx, check, denial)?;
+    }
+    let denials = denials.into_iter().map(|(_, denial)| denial);
+    if let Some(denial) = denials.min_by_key(|denial| denial.limit_decision.reason) {
         return Ok(Outcome::Checked(denial));
     }
 
@@ -63,32 +71,42 @@ fn is_concurrency(limit: &Limit) -> bool {
 }
 
 impl ReservedCounts {
+    /// Returns a check for the cost that is decided again. It omits the request's own limits, which the claims contain.
+    fn rebuild_check(&self) -> Check {
+        let limits = match (self.policy.clone(), self.stated_type.clone()) {
+            (Some(type_), _) => CheckLimits::Policy(type_),
+            (None, Some(type_)) => CheckLimits::OwnWithType(Limits::NONE, type_),
+            (None, None) => CheckLimits::Own(Limits::NONE),
+        };
+        let cost = self.claims.compute_held_cost();
+        Check { object: self.object.clone(), identifier: self.identifier.clone(), cost, limits }
+    }
+
     /// Decides the reserved cost under the identifier's current terms, and replaces the claims. After a denial, the caller
     /// must discard both the writes and this value.
-    fn readmit(&mut self, tx: &mut Transaction, mark: ReservationRef) -> ApplyResult<Decision> {
+    fn readmit(
+        &mut self,
+        tx: &mut Transaction,
+        check: &Check,
+        mark: ReservationRef,
+    ) -> ApplyResult<Decision> {
         // A reservation that is charged on expiry still has its holds, which must not count against itself.
         billing::settle(tx, self, Some(&Cost::new(0)), true, None)?;
 
         let own_limits =
             Vec::from_iter(self.claims.unmetered.iter().map(|claim| claim.limit.clone()));
-        let check = Check {
-            object: self.object.clone(),
-            identifier: self.identifier.clone(),
-            cost: self.claims.compute_held_cost(),
-            limits: self.policy.clone().map_or(CheckLimits::Own(Limits::NONE), CheckLimits::Policy),
-        };
         let mut rule = match self.policy {
             Some(_) => self.load_rule(tx)?.ok_or(Rejection::NoPolicy)?,
-            None => Rule::from_config(&own_limits).with_block(tx, &check, tx.now_ms())?,
+            None => Rule::from_config(&own_limits).with_block(tx, check, tx.now_ms())?,
         };
-        // A metered limit that the policy has gained since is left out, because the commit cannot bill it.
+        // A metered limit that the policy has gained since is left out, because the reservation has no cost for it.
         let was_metered =
             |limit: &Limit| self.claims.metered.iter().any(|claim| claim.limit.name == limit.name);
         rule.retain_limits(&|limit| is_concurrency(limit) || (limit.metered && was_metered(limit)));
         rule.skipped.clear();
         rule.retain_consulted_limits(&check.cost);
 
-        let Checked { decision, claims } = limiter::reserve_with_rule(tx, &check, rule, mark)?;
+        let Checked { decision, claims } = limiter::reserve_with_rule(tx, check, rule, mark)?;
         self.claims.replace(claims);
         self.created_ms = tx.now_ms();
         Ok(decision)

@@ -11,12 +11,15 @@ use super::expiry::{delete_deadline, expire, schedule_removal, set_alarm};
 use super::readmission::readmit;
 use super::{ReservationRecord, ReservedCounts, Unsettled, compute_expiry_ms, find};
 use crate::cluster::clock::Clock;
+use crate::cluster::version;
 use crate::command::{Settle, Settlement};
 use crate::error::ApplyResult;
-use crate::limits::{billing, limiter, usage_log};
+use crate::limits::billing::{self, MeteredClaim};
+use crate::limits::limiter::{self, Rule};
+use crate::limits::usage_log;
 use crate::outcome::{Outcome, Rejection, ReservationState};
-use crate::table::Table;
-use crate::{SINCE_0_4, Transaction, keys};
+use crate::table::{Table, View};
+use crate::{SINCE_0_4, SINCE_0_6, Transaction, keys};
 
 /// Commits, releases, extends or confirms a reservation. Repeating the request changes nothing.
 pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outcome> {
@@ -51,6 +54,7 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outco
     match settlement {
         Settlement::Commit { cost, is_failed } => {
             if let Some(cost) = cost {
+                open.include_unreserved_limits(&tx.rows, cost, tx.now_ms())?;
                 open.validate_cost(cost)?;
             }
             let actual_cost = open.compute_actual_cost(cost.as_ref(), *is_failed, *tx.version);
@@ -140,6 +144,40 @@ impl Unsettled {
     /// Returns the names in `cost` of the limits that were not reserved.
     pub fn list_unreserved_limits<'a>(&self, cost: &'a Cost) -> impl Iterator<Item = &'a String> {
         cost.by_name.keys().filter(|name| self.list_limit_names().all(|known| known != *name))
+    }
+
+    /// Reserves a cost of 0 in each metered limit that `cost` names, if no check has reserved that name, and exactly one has
+    /// such a limit (rule 13).
+    ///
+    /// # Errors
+    /// If the view cannot be read or is corrupt.
+    pub fn include_unreserved_limits(
+        &mut self,
+        view: &dyn View,
+        cost: &Cost,
+        now_ms: u64,
+    ) -> io::Result<()> {
+        let names = Vec::from_iter(self.list_unreserved_limits(cost));
+        if names.is_empty() || version::load(view)? < SINCE_0_6 {
+            return Ok(());
+        }
+        let mut rules = Vec::new();
+        for ReservedCounts { object, identifier, policy, claims, .. } in &mut self.parts {
+            if let Some(type_) = policy
+                && let Some(rule) = Rule::load(view, object.namespace, type_, identifier, now_ms)?
+            {
+                rules.push((rule, claims));
+            }
+        }
+        for name in names {
+            let mut found = rules
+                .iter_mut()
+                .filter_map(|(rule, claims)| Some((rule.find_metered(name)?, claims)));
+            if let (Some((limit, claims)), None) = (found.next(), found.next()) {
+                claims.metered.push(MeteredClaim { limit: limit.clone(), reserved: 0, held: 0 });
+            }
+        }
+        Ok(())
     }
 
     /// Rejects the cost of a commit if it does not correspond to the reserved limits.

@@ -148,6 +148,8 @@ pub(super) enum MachineCommand {
         #[arg(key)] restore: Option<Name>,
         /// Removes the cap of the limit with this name.
         #[arg(key)] uncap: Option<Name>,
+        /// Changes the terms of this many identifiers, and appends a number to each.
+        #[arg(key)] repeat: Option<usize>,
         #[arg(key)] author: Option<String>,
     },
 
@@ -393,6 +395,7 @@ impl Runner {
                 remove,
                 restore,
                 uncap,
+                repeat,
                 author,
             } => {
                 let type_ = type_.as_deref().unwrap_or(DEFAULT_TYPE).parse()?;
@@ -414,7 +417,14 @@ impl Runner {
                 }
                 change.remove_overrides.extend(restore);
                 change.remove_caps = uncap.map(|name| vec![name]);
-                Command::One(Operation::SetTerms(SetTerms { namespace, change, author }.into()))
+                let build = |identifier| {
+                    let change = TermsChange { identifier, ..change.clone() };
+                    let set = SetTerms { namespace, change, author: author.clone() };
+                    Command::One(Operation::SetTerms(set.into()))
+                };
+                let Some(count) = repeat else { return Ok(vec![build(change.identifier.clone())]) };
+                let names = (0..count).map(|number| format!("{}{number}", &*change.identifier));
+                return names.map(|name| Ok(build(name.parse()?))).collect();
             }
 
             MachineCommand::Import { log, entries: texts, day, keep_expired, pad } => {
@@ -476,7 +486,14 @@ impl Runner {
         let (type_, limit) = text.split_once(':').ok_or("expected TYPE:LIMIT")?;
         let limits = Some(limit.parse::<Limit>()?.into());
         let namespace = self.namespace.id();
-        Ok(SetPolicy { namespace, type_: type_.into(), limits, revision: None, confirm: false })
+        Ok(SetPolicy {
+            namespace,
+            type_: type_.into(),
+            limits,
+            revision: None,
+            confirm: false,
+            author: None,
+        })
     }
 
     /// Parses `TYPE[:COST]` into a check. `TYPE` names both the policy and the limiter object.

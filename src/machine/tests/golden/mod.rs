@@ -95,6 +95,8 @@ enum RunnerCommand {
     Count,
     /// Prints the entries that were added to the usage logs since this command last ran.
     Usage,
+    /// Prints the metered limits of the policy `api` that a client may serve during an outage.
+    Uncapped,
     /// Prints the time at which the next tick is due.
     Alarm,
     /// Any other command is a [`MachineCommand`].
@@ -172,6 +174,13 @@ impl goldenscript::Runner for Runner {
             RunnerCommand::Raw => Ok(self.format_raw_rows()),
             RunnerCommand::Count => Ok(self.format_row_counts()),
             RunnerCommand::Usage => self.format_new_usage(),
+            RunnerCommand::Uncapped => {
+                let policy = limits::policy::find(&self.rows, self.namespace.id(), "api")?;
+                Ok(format!(
+                    "{:?}",
+                    limits::caps::list_uncapped(&self.rows, &policy.ok_or("no policy")?)?
+                ))
+            }
             RunnerCommand::Alarm => {
                 // Search up to the latest supported time. Timestamps must fit in 48 bits.
                 let next = next_tick_ms(&self.rows, SteadyMs::new((1 << 48) - 2))?;

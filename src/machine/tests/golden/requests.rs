@@ -13,6 +13,7 @@ pub(super) const DEFAULT_TYPE: &str = "api";
 /// A client's request. A limit looks like `3/1s`, and a cost like `2` or `"a=2,b=1"`. `policy` is the type of a stored
 /// policy, and `object` defaults to the identifier. Every request also accepts these arguments:
 ///
+/// - `policy=TYPE` together with limits only states the type. With `policy="TYPE!"`, a metered policy rejects them.
 /// - `key=NAME` sends the request with an idempotency key. `by=` sets the key's client, `request=` its fingerprint, and
 ///   `ttl=` its lifetime.
 /// - `repeat=N` puts N commands into one group, and appends a number to the identifier or name of each.
@@ -98,6 +99,7 @@ pub(super) enum Request {
         #[arg(key = "space")] namespace: Option<String>,
         #[arg(key)] revision: Option<u64>,
         #[arg(key, optional)] confirm: bool,
+        #[arg(key)] author: Option<String>,
     },
     /// Stores or deletes a plan. A change looks like `"calls=5,soft"`.
     Plan {
@@ -105,6 +107,7 @@ pub(super) enum Request {
         #[arg(optional)] changes: Vec<String>,
         #[arg(key = "type")] type_: Option<String>,
         #[arg(key, optional)] delete: bool,
+        #[arg(key)] author: Option<String>,
     },
 }
 
@@ -201,17 +204,25 @@ impl Runner {
                     [type_, action, user, ip, None, None].map(|field| field.map(Into::into));
                 Operation::Log(NewEntry { shard, indexed, fields: body.into() })
             }
-            Request::Policy { type_, limits, namespace, revision, confirm } => {
+            Request::Policy { type_, limits, namespace, revision, confirm, author } => {
                 let namespace = self.namespace_id(namespace);
                 let type_ = type_ + suffix;
                 let limits = if limits.is_empty() { None } else { Some(Limits::new(limits)?) };
-                Operation::SetPolicy(SetPolicy { namespace, type_, limits, revision, confirm })
+                Operation::SetPolicy(SetPolicy {
+                    namespace,
+                    type_,
+                    limits,
+                    revision,
+                    confirm,
+                    author,
+                })
             }
-            Request::Plan { name, changes, type_, delete } => Operation::SetPlan(SetPlan {
+            Request::Plan { name, changes, type_, delete, author } => Operation::SetPlan(SetPlan {
                 namespace: self.namespace.id(),
                 type_: type_.unwrap_or(DEFAULT_TYPE.into()),
                 name: name + suffix,
                 limits: if delete { None } else { Some(parse_changes(&changes)?) },
+                author,
             }),
         })
     }
@@ -254,7 +265,10 @@ impl Runner {
 fn select_limits(limits: Vec<Limit>, policy: Option<String>) -> Result<CheckLimits> {
     match policy {
         Some(type_) if limits.is_empty() => Ok(CheckLimits::Policy(type_)),
-        Some(type_) => Ok(CheckLimits::OwnWithType(Limits::new(limits)?, type_)),
+        Some(type_) => Ok(match type_.strip_suffix('!') {
+            Some(type_) => CheckLimits::OwnUnlessMetered(Limits::new(limits)?, type_.to_owned()),
+            None => CheckLimits::OwnWithType(Limits::new(limits)?, type_),
+        }),
         None if limits.is_empty() => Err("expected a limit or `policy`".into()),
         None => Ok(CheckLimits::Own(Limits::new(limits)?)),
     }

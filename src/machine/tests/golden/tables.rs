@@ -12,6 +12,7 @@ use crate::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use crate::cluster::session::SessionRecord;
 use crate::cluster::token::TokenTotals;
 use crate::limits::billing::{Account, BillingRecord, FinishedGrant, TypeTotals};
+use crate::limits::caps::CapsRecord;
 use crate::limits::limiter::Cell;
 use crate::limits::plan::PlanRecord;
 use crate::limits::policy::{PolicyRecord, PolicyTotals};
@@ -165,6 +166,9 @@ impl Runner {
             Table::Register if key == "version" => {
                 crate::records::VERSION.decode(value)?.to_string()
             }
+            Table::Register if key == "caps" => {
+                format!("{:?}", codec::decode::<CapsRecord>(value)?)
+            }
             Table::Register if key == "usage" => {
                 format_usage(&crate::records::USAGE.decode(value)?)
             }
@@ -263,6 +267,12 @@ impl Runner {
                         text = text.replace(&format!("{field}:{json}"), &short);
                     }
                 }
+                if let Action::Policy { before, after, .. } = &entry.action {
+                    for limit in before.iter().chain(after).flatten() {
+                        let json = serde_json::to_string(limit)?.replace('"', "");
+                        text = text.replace(&json, &limit.to_string());
+                    }
+                }
                 // Default values are omitted, to keep the lines short.
                 let namespace = format!(",namespace:{}", entry.namespace);
                 for default in [
@@ -292,6 +302,7 @@ impl Runner {
         let number = |at: usize| u64::from_be_bytes(*key[at..].first_chunk().unwrap());
         match table {
             Table::Register if key.starts_with(b"type/") => "type".to_owned(),
+            Table::Register if key.starts_with(b"caps/") => "caps".to_owned(),
             Table::Register => match (keys::split_policy(key), keys::parse_token_key(key)) {
                 (Some((namespace, type_)), _) if namespace == self.namespace.id() => {
                     format!("policy {type_}")

@@ -29,6 +29,10 @@ pub(super) struct Period {
     /// then denied too (rule 23 of `counting.md`).
     is_exhausted: bool,
     has_ended: bool,
+    /// The limit under which the period has ended.
+    last_limit: Option<Limit>,
+    /// The cost whose denial has caused a `low_balance` alert, until a cost that large is allowed.
+    denied_cost: Option<u64>,
     /// Whether all usage in this billing period was submitted after the period had ended.
     pub(super) is_late: bool,
 }
@@ -54,8 +58,10 @@ pub(super) struct Account {
     periods: Vec<Period>,
     /// The grants in the order of their creation.
     pub(super) grants: Vec<Grant>,
-    /// The reserved cost of each open reservation, keyed by reservation number.
-    holds: BTreeMap<usize, u64>,
+    /// The time and the reserved cost of each open reservation, keyed by reservation number.
+    holds: BTreeMap<usize, (u64, u64)>,
+    /// Whether a denial has caused a `low_balance` alert since the balance last rose.
+    awaits_top_up: bool,
     /// The value of `remaining()` after the last operation. `None` if the account has no open billing period, no
     /// credits and no reservations.
     last_remaining: Option<u64>,
@@ -75,8 +81,19 @@ pub(super) fn never_denies(limit: &Limit) -> bool {
 
 impl Account {
     pub(super) fn new(limit: &Limit, now_ms: u64) -> Self {
-        let (plan, periods, grants, holds, last_remaining, alerts) = Default::default();
-        Self { limit: limit.clone(), plan, now_ms, periods, grants, holds, last_remaining, alerts }
+        let (plan, periods, grants, holds, awaits_top_up, last_remaining, alerts) =
+            Default::default();
+        Self {
+            limit: limit.clone(),
+            plan,
+            now_ms,
+            periods,
+            grants,
+            holds,
+            awaits_top_up,
+            last_remaining,
+            alerts,
+        }
     }
 
     fn find(&self, at_ms: u64) -> Option<usize> {
@@ -109,6 +126,8 @@ impl Account {
                 is_reserved: false,
                 is_exhausted: false,
                 is_late: true,
+                last_limit: None,
+                denied_cost: None,
             });
             self.periods.len() - 1
         });
@@ -147,6 +166,7 @@ impl Account {
                 (period.allowance, period.plan) = (limit.requests, plan);
             } else {
                 (period.range_ms.end, period.has_ended) = (now_ms, true);
+                period.last_limit = Some(limit.clone());
             }
             period.has_ended
         });
@@ -172,9 +192,31 @@ impl Account {
     fn check_low_balance(&mut self) {
         let remaining = self.remaining();
         let before = self.last_remaining.replace(remaining).unwrap_or(remaining);
-        let thresholds = self.limit.alert_remaining.iter().rev();
+        self.awaits_top_up &= remaining <= before;
+        let thresholds = self.limit.alert_remaining.iter().rev().filter(|_| !self.awaits_top_up);
         let reached = thresholds.filter(|amount| remaining <= **amount && **amount < before);
         self.alerts.extend(reached.map(|amount| (*amount, remaining)));
+    }
+
+    /// Records that `cost` was denied for too few credits. Returns true if that causes an alert (rule 22 of `counting.md`).
+    pub(super) fn notify_denial(&mut self, cost: u64) -> bool {
+        let remaining = self.remaining();
+        let Some(&threshold) = self.limit.alert_remaining.first() else { return false };
+        let was_denied = self.current().is_some_and(|period| period.denied_cost.is_some());
+        if cost == 0 || remaining <= threshold || self.awaits_top_up || was_denied {
+            return false;
+        }
+        self.awaits_top_up = true;
+        self.open(self.now_ms).denied_cost = Some(cost);
+        self.alerts.push((threshold, remaining));
+        true
+    }
+
+    /// Records that a check or a reservation with this cost was allowed.
+    pub(super) fn admit(&mut self, cost: u64) {
+        if let Some(period) = self.current() {
+            period.denied_cost.take_if(|denied| *denied <= cost);
+        }
     }
 
     /// Removes billing periods in which nothing was recorded, so that they do not shorten periods that are opened
@@ -184,6 +226,7 @@ impl Account {
             period.has_ended
                 || period.is_reserved
                 || period.is_exhausted
+                || period.denied_cost.is_some()
                 || !period.amounts.is_empty()
         });
     }
@@ -193,6 +236,7 @@ impl Account {
         self.remove_unused_periods();
         if self.current().is_none() && self.balance() == 0 && self.held() == 0 {
             self.last_remaining = None;
+            self.awaits_top_up = false;
         }
     }
 
@@ -215,7 +259,9 @@ impl Account {
         for at in 0..self.periods.len() {
             if !self.periods[at].has_ended && self.periods[at].range_ms.end <= now_ms {
                 (self.periods[at].has_ended, has_changed) = (true, true);
+                self.periods[at].last_limit = Some(self.limit.clone());
                 if self.has_period_of(limit) {
+                    self.periods[at].last_limit = Some(limit.clone());
                     self.periods[at].allowance = limit.requests;
                     self.periods[at].plan = plan;
                 }
@@ -245,7 +291,7 @@ impl Account {
     }
 
     pub(super) fn held(&self) -> u64 {
-        self.holds.values().sum()
+        self.holds.values().map(|(_, cost)| cost).sum()
     }
 
     /// Returns the unused allowance plus the credits.
@@ -271,7 +317,8 @@ impl Account {
 
     pub(super) fn reserve(&mut self, number: usize, cost: u64) {
         self.open(self.now_ms).is_reserved = true;
-        self.holds.insert(number, cost);
+        self.holds.insert(number, (self.now_ms, cost));
+        self.admit(cost);
     }
 
     pub(super) fn release(&mut self, number: usize) {
@@ -291,7 +338,9 @@ impl Account {
                 expired_max -= 1;
                 self.record(self.now_ms, "returned", 1);
                 self.use_credit(at_ms, payer);
-            } else if let Some(payer) = self.find_valid_credit() {
+            } else if self.balance() > self.count_promised(at_ms)
+                && let Some(payer) = self.find_valid_credit()
+            {
                 self.grants[payer].balance -= 1;
                 self.use_credit(at_ms, payer);
             } else {
@@ -299,6 +348,20 @@ impl Account {
             }
         }
         self.record(at_ms, "admitted", cost);
+    }
+
+    /// Returns how many credits usage at `at_ms` must leave to the reservations of other periods, because the allowances and
+    /// caps of those periods do not cover them (rule 15 of `counting.md`).
+    fn count_promised(&self, at_ms: u64) -> u64 {
+        let others = self.periods.iter().filter(|period| !period.range_ms.contains(&at_ms));
+        let needs = others.filter(|_| self.limit.soft).filter_map(|period| {
+            let limit = period.last_limit.as_ref().filter(|limit| !never_denies(limit))?;
+            let holds = self.holds.values().filter(|(at_ms, _)| period.range_ms.contains(at_ms));
+            let room = period.allowance.saturating_sub(period.paid.allowance)
+                + find_cap(limit).unwrap_or(0).saturating_sub(period.paid.overage);
+            Some(holds.map(|(_, cost)| cost).sum::<u64>().saturating_sub(room))
+        });
+        needs.sum()
     }
 
     pub(super) fn bill_late(&mut self, at_ms: u64, cost: u64) {

@@ -288,19 +288,15 @@ impl KnownReservation {
 
     /// Returns why `settlement` must be rejected while the reservation is unsettled (rule 13 of `counting.md`).
     fn find_rejection(&self, settlement: &Settlement) -> Option<Rejection> {
-        // Every reservation includes the unmetered limit.
-        let is_reserved = |name: &String| {
-            name == "u" || self.costs.iter().any(|(limit, _)| limit.key() == **name)
-        };
         let metered = self.costs.iter().filter(|(limit, _)| limit.metered);
         let are_different = metered.map(|(_, cost)| cost).collect::<BTreeSet<_>>().len() > 1;
         match settlement {
             _ if self.due_ms.is_none() => Some(Rejection::UnknownReservation),
             Settlement::Extend { .. } => self.is_expired.then_some(Rejection::ReservationExpired),
-            Settlement::Commit { cost: Some(cost), .. } => match cost.by_name.is_empty() {
-                true => (cost.requests > 0 && are_different).then_some(Rejection::AmbiguousCost),
-                false => (!cost.by_name.keys().all(is_reserved)).then_some(Rejection::UnknownLimit),
-            },
+            Settlement::Commit { cost: Some(cost), .. } => {
+                let is_number = cost.by_name.is_empty() && cost.requests > 0;
+                (is_number && are_different).then_some(Rejection::AmbiguousCost)
+            }
             _ => None,
         }
     }
@@ -629,6 +625,14 @@ impl Oracle {
             metered().for_each(|limit| _ = self.account(&limit.key()));
         }
 
+        let mut denied = Vec::new();
+        if reason == Some(DenialReason::InsufficientCredits) && !is_billed {
+            let lacking = full.iter().filter(|(limit, own)| *own == reason && !never_denies(limit));
+            denied.extend(
+                lacking.map(|(limit, _)| ((*limit).clone(), find_cost(&cost, limit).unwrap_or(0))),
+            );
+        }
+
         let mut costs = consulted.clone();
         if let Kind::Reserve { .. } = kind {
             // The reservation also covers limits that were not checked because their cost is 0 (rule 13 of
@@ -652,7 +656,12 @@ impl Oracle {
                 (Kind::Late { ago_ms }, true) => {
                     self.account(&name).bill_late(now_ms - ago_ms, cost)
                 }
-                (_, true) if is_billed => self.account(&name).bill(now_ms, cost, 0),
+                (_, true) if is_billed => {
+                    self.account(&name).bill(now_ms, cost, 0);
+                    if !is_charge && !is_overridden {
+                        self.account(&name).admit(cost);
+                    }
+                }
                 (_, true) => self.account(&name).deny(cost),
                 (Kind::Reserve { .. }, false) => {
                     self.unmetered.add(now_ms, cost.into(), Some(number))
@@ -660,6 +669,7 @@ impl Oracle {
                 (_, false) => self.unmetered.add(now_ms, cost.into(), None),
             }
         }
+        self.notify_denials(denied);
         if let (
             Kind::Reserve { ttl_ms, on_expiry },
             Outcome::CheckedAll { reservation: Some(new), .. },
@@ -703,6 +713,16 @@ impl Oracle {
             );
         }
         if is_admitted { Ok(()) } else { self.verify_retry_time(&operation, &consulted, decision) }
+    }
+
+    /// Records the alerts for the costs that these limits have denied for too few credits.
+    fn notify_denials(&mut self, denied: Vec<(Limit, u64)>) {
+        for (limit, cost) in denied {
+            let mut account = self.preview(&limit);
+            if account.notify_denial(cost) {
+                self.accounts.insert(limit.key().into_owned(), account);
+            }
+        }
     }
 
     /// Returns why `limit` would deny `cost` if it were enforced, or `None` if it has room.
@@ -855,6 +875,15 @@ impl Oracle {
             }
         };
         (reservation.due_ms, reservation.settled) = (None, Some((settlement, now_ms)));
+        // A metered limit that only the commit names is billed as if it was reserved with 0 (rule 13 of `counting.md`).
+        for limit in self.terms().limits.into_iter().filter(|limit| limit.metered) {
+            let costs = &mut self.reservations[number].costs;
+            let is_named =
+                cost.as_ref().is_some_and(|cost| cost.by_name.contains_key(&*limit.key()));
+            if is_named && costs.iter().all(|(reserved, _)| reserved.name != limit.name) {
+                costs.push((limit, 0));
+            }
+        }
         self.bill(number, cost.as_ref(), is_failed);
         Ok(())
     }
@@ -868,11 +897,18 @@ impl Oracle {
         costs.retain(|(limit, _)| limit.metered);
         let is_free = costs.iter().all(|(_, cost)| *cost == 0);
         let mut reasons = vec![terms.blocked_until_ms.map(|_| DenialReason::Blocked)];
+        let mut denied = Vec::new();
         for (reserved, cost) in costs {
             let limit = terms.limits.iter().find(|limit| limit.name == reserved.name).unwrap();
             self.account(&limit.key()).release(number);
             if !never_denies(limit) && (cost > 0 || is_free) {
-                reasons.push(self.find_reason(Kind::Check, limit, cost));
+                let reason = self.find_reason(Kind::Check, limit, cost);
+                reasons.push(reason);
+                if reason == Some(DenialReason::InsufficientCredits)
+                    && terms.blocked_until_ms.is_none()
+                {
+                    denied.push((limit.clone(), cost));
+                }
             }
             self.account(&limit.key()).reserve(number, cost);
         }
@@ -889,6 +925,7 @@ impl Oracle {
                 if denial.limit_decision.reason == reason =>
             {
                 self.accounts = accounts_before;
+                self.notify_denials(denied);
                 Ok(())
             }
             (reason, _) => Err(TestCaseError::fail(format!("expected {reason:?}: {outcome:?}"))),

@@ -48,7 +48,7 @@ pub(super) struct History {
 
 impl History {
     /// Returns the key that identifies the count of `limit`. A plan change must keep the count, so the key omits the
-    /// fields that a plan can set, such as `requests` (rules 1 and 8 of `counting.md`).
+    /// fields that a plan can set, such as `requests`, and an unmetered limit's time zone (rules 1 and 8 of `counting.md`).
     pub(super) fn count_key(limit: &Limit) -> String {
         let (requests, burst, soft, alert_percents, alert_remaining) = Default::default();
         Limit {
@@ -58,6 +58,7 @@ impl History {
             alert_percents,
             alert_remaining,
             overage: None,
+            time_zone: limit.time_zone.clone().filter(|_| limit.metered),
             ..limit.clone()
         }
         .to_string()
@@ -76,6 +77,13 @@ impl History {
 
     pub(super) fn limit(&self) -> &Limit {
         &self.limit
+    }
+
+    /// Adopts the time zone of `limit`, unless a window is open (rule 8 of `counting.md`).
+    pub(super) fn select_zone(&mut self, now_ms: u64, limit: &Limit) {
+        if self.records.iter().all(|record| record.window_ends_ms <= now_ms) {
+            self.limit.time_zone.clone_from(&limit.time_zone);
+        }
     }
 
     pub(super) fn record_rate(&mut self, limit: &Limit) {

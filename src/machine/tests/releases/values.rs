@@ -74,6 +74,7 @@ fn encode_rows() -> Vec<(&'static str, BTreeSet<String>)> {
         encode_all(records::OPEN_RESERVATIONS),
         encode_all(records::USAGE),
         encode_all(records::VERSION),
+        encode_all(limits::caps::CapsRecord::FORMAT),
     ];
     let formats = fs::read_to_string("records.rs").unwrap().matches("Format::new").count();
     assert_eq!(rows.len(), formats, "append each new format of records.rs to this list");
