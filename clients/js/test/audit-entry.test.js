@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import test from "node:test";
+import vm from "node:vm";
 
 import { serializeEntry } from "../dist/audit/entry.js";
 
@@ -49,6 +50,53 @@ test("a value that cannot be serialized is replaced, and the rest of the entry i
     }),
   );
   assert.match(serializeEntry(entry({ details: { deep, text: "kept" } })), /\[too deep\].*"text":"kept"/);
+});
+
+/** Asserts what is stored for a value: nested, as the details, and beside a value that `JSON.stringify` rejects. */
+function assertStored(value, expected) {
+  const store = (details) => JSON.parse(serializeEntry(entry({ details }))).details;
+  assert.deepEqual(store(value), expected);
+  assert.deepEqual(store({ list: [value, value] }), { list: [expected, expected] });
+  assert.deepEqual(store({ value, big: 1n }), { value: expected, big: "1" });
+}
+
+test("an error is stored with its name, its message and its own fields, but without its stack", () => {
+  class Declined extends Error {
+    name = "Declined";
+    code = 402;
+    inner = new RangeError("inner");
+  }
+  const inner = { name: "RangeError", message: "inner" };
+  assertStored(new Declined("no"), { name: "Declined", message: "no", code: 402, inner });
+  assertStored(vm.runInNewContext('new TypeError("foreign")'), { name: "TypeError", message: "foreign" });
+  assertStored(new DOMException("late", "TimeoutError"), { name: "TimeoutError", message: "late" });
+  const odd = Object.defineProperties(new Error("odd"), {
+    stack: { enumerable: true, value: "at secret.js" },
+    broken: { enumerable: true, get: () => assert.fail("mine") },
+  });
+  odd.self = odd;
+  const broken = "[cannot be read: AssertionError [ERR_ASSERTION]: mine]";
+  assertStored(odd, { name: "Error", message: "odd", broken, self: "[circular]" });
+});
+
+test("toJSON decides what is stored of an error, because it may hide the message", () => {
+  assertStored(Object.assign(new Error("secret"), { toJSON: () => ({ code: 7 }) }), { code: 7 });
+});
+
+test("the items of a Map or a Set are stored", () => {
+  assertStored(new Map([["roles", new Set(["a", new Error("b")])]]), { roles: ["a", { name: "Error", message: "b" }] });
+  assertStored(new Map().set(1, "a").set("1", "b"), [
+    [1, "a"],
+    ["1", "b"],
+  ]);
+  assertStored(vm.runInNewContext('new Map([["a", new Set([1])]])'), { a: [1] });
+  const cyclic = new Set([1]);
+  assertStored(cyclic.add(cyclic), [1, "[circular]"]);
+});
+
+test("only the names in Headers and URLSearchParams are stored", () => {
+  assertStored(new Headers({ Authorization: "secret", Cookie: "secret" }), ["authorization", "cookie"]);
+  assertStored(new URLSearchParams("token=secret&q=1&q=2"), ["token", "q"]);
 });
 
 test("an entry with thousands of large values is truncated in bounded CPU time", () => {

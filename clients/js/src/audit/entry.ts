@@ -7,6 +7,7 @@ import { isLongerThan, toHex, toUtf8 } from "../util/bytes.js";
 import { truncateWithDigest, normalizeName } from "../util/name.js";
 import { sha256 } from "../util/sha256.js";
 import { parseId, spellDistinctId } from "../util/values.js";
+import { createReplacer, expandBuiltIn } from "./built-ins.js";
 
 /** Maximum size of an entry's JSON. The log rejects bodies larger than 2^20 bytes. */
 const ENTRY_BYTES_MAX = 1_000_000;
@@ -53,7 +54,7 @@ export function parseLoggedId(field: string, id: unknown): string {
 
 function stringify(value: unknown): string {
   try {
-    return JSON.stringify(value);
+    return JSON.stringify(value, createReplacer());
   } catch {
     return JSON.stringify(toSerializable(value, []));
   }
@@ -98,9 +99,10 @@ function toSerializable(value: unknown, ancestors: readonly object[]): unknown {
   };
   const { toJSON } = value as { toJSON?: unknown };
   if (typeof toJSON === "function") return read(() => toJSON.call(value));
-  if (Array.isArray(value)) return value.map((item) => read(() => item));
-  const names = Object.keys(value);
-  return Object.fromEntries(names.map((name) => [name, read(() => (value as Fields)[name])]));
+  const expanded = expandBuiltIn(value);
+  if (Array.isArray(expanded)) return expanded.map((item) => read(() => item));
+  const names = Object.keys(expanded);
+  return Object.fromEntries(names.map((name) => [name, read(() => (expanded as Fields)[name])]));
 }
 
 /** Truncates values, largest first, until the entry fits. If that is not enough, truncates `details` as a whole. */
