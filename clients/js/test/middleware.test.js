@@ -405,6 +405,8 @@ test("creating a middleware with invalid options throws a TypeError", () => {
   for (const options of [
     { client, type: "", limits: LIMIT },
     { client, type: "a", limits: { requests: 1 } },
+    { client, type: "a", limits: { requests: 1, algorithm: "concurrency" } },
+    { client, type: "a", limits: [LIMIT, { requests: 1, algorithm: "concurrency" }] },
     { client: null, type: "a", limits: LIMIT },
     { client: {}, type: "a", limits: LIMIT },
     { client, type: "a", limits: LIMIT, failOpen: false },

@@ -79,7 +79,10 @@ export function createChecker<Request extends object>(
   rejectUnknownOptions(options, OPTION_NAMES);
   const { type, limits, cost, skip, standardHeaders, message } = options;
   validateName("type", type);
-  if (limits !== undefined && typeof limits !== "function") validateConfig(limits);
+  const fixed = limits === undefined || typeof limits === "function" ? [] : [validateConfig(limits)].flat();
+  if (fixed.some(({ algorithm }) => algorithm === "concurrency")) {
+    throw new TypeError("a middleware cannot enforce a concurrency limit: call client.reserve in your handler");
+  }
   if (typeof identifier !== "function")
     throw new TypeError("identifier must be a function that returns a request's id");
   for (const [name, option] of Object.entries({ cost, skip })) {
