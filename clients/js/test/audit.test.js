@@ -219,7 +219,7 @@ test("the client prints an audit entry to the console when it gives up on delive
   for (let count = 0; count < 10; count++) assert.deepEqual(await client.logInBackground(large), PENDING);
   assert.deepEqual(await client.logInBackground(ENTRY), { success: false });
   assert.deepEqual(output.lines(), [JSON.stringify(ENTRY)]);
-  assert.match(output.errors()[0], /must be resent.*ECONNREFUSED/);
+  assert.match(output.errors()[1], /must be resent.*ECONNREFUSED/);
 
   advance(300_000);
   await waitFor("the entries expire", () => output.lines().length === 11);

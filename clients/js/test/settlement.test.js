@@ -190,7 +190,7 @@ test("run commits again without a cost if the node does not name the rejected li
   });
   assert.deepEqual(listSettlements(), [cost, cost, undefined, undefined].map(failedCommitOf));
   assert.match(
-    lines().at(-1),
+    lines().find((line) => line.includes("Billed")),
     /Billed: nothing.* Not billed: {"tokens":2,"typo":1}.*"model".*detail of unknown_limit$/,
   );
 });

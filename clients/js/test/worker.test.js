@@ -199,9 +199,10 @@ test("a Worker resends a failed audit entry only if logAudit was given its execu
   await log("later");
   await waitFor(
     "the others are on the console",
-    () => /"dropped"/.test(worker.output()) && /"once"/.test(worker.output()),
+    () => /^{.*"dropped"/m.test(worker.output()) && /^{.*"once"/m.test(worker.output()),
   );
-  assert.doesNotMatch(worker.output(), /"resent"/);
+  assert.doesNotMatch(worker.output(), /^{.*"resent"/m);
+  assert.match(worker.output(), /^tallykeep: pending entry: .*"resent"/m);
 });
 
 /** Starts a Worker. The returned function asks the Worker to run `count` concurrent checks for one user. */

@@ -3,9 +3,10 @@
 import { serializeEntry } from "./entry.js";
 import { BindingRoute } from "../transport/cluster.js";
 import { type FetchNamespace, postToObject, type WaitUntil } from "../env.js";
-import { batchItem, replyError, type Reply, parseReply, TallykeepError } from "../error.js";
+import { batchItem, hasCode, replyError, type Reply, parseReply, TallykeepError } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
 import { DEFAULT_TIMEOUT_MS } from "../options.js";
+import { PendingLog } from "../util/pending-log.js";
 import { IS_WORKERS } from "../util/platform.js";
 import { Outbox, RESEND_MS } from "../transport/outbox.js";
 import { BATCHES, Queue, tooManyCalls } from "../transport/queue.js";
@@ -59,6 +60,7 @@ interface PendingEntry {
 }
 
 const logs = new WeakMap<object, AuditLog>();
+const pendingEntries = new PendingLog("entry", "entries");
 let backlogBytes = 0;
 
 /** Returns the log of a binding, or of a namespace that this package did not create, and creates it on first use. */
@@ -74,18 +76,21 @@ export class AuditLog {
   readonly #queue: Queue<PendingEntry> | undefined;
   readonly #failures = new FailureLog("an entry was not logged", "entries were not logged");
   readonly #delays = new FailureLog("a batch of entries must be resent", "batches of entries had to be resent");
+  /** Whether a whole call has failed since the cluster last responded. Every entry is then marked as pending. */
+  #isInOutage = false;
 
   constructor(private readonly target: BindingRoute | FetchNamespace) {
     const route = target instanceof BindingRoute ? target : undefined;
     const timeoutMs = route?.cluster.settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
     this.#queue = route && new Queue(BATCHES, timeoutMs, (...batch) => this.#sendBatch(route, ...batch));
-    this.outbox = new Outbox(timeoutMs, (pending, error) => {
+    const abandon = (pending: PendingEntry, error: unknown) => {
       this.#failures.recordFailure(error);
       // `POST /log` accepts this line (guide, "Graceful Degradation").
       console.log(pending.json);
       backlogBytes -= pending.keptBytes;
       pending.resolve({ success: false });
-    });
+    };
+    this.outbox = new Outbox(timeoutMs, abandon, pendingEntries);
   }
 
   /** @throws {TypeError} synchronously, if the entry is invalid. The promise is never rejected. */
@@ -105,6 +110,7 @@ export class AuditLog {
       this.outbox.add(pending, ctx);
       if (this.#queue === undefined) this.#sendUnbatched(pending);
       else if (!this.#queue.add(pending, json.length)) this.outbox.abandon(pending, tooManyCalls());
+      if (this.#isInOutage) this.outbox.markPending(pending, json);
     });
   }
 
@@ -119,11 +125,16 @@ export class AuditLog {
       if (!batch.some((pending) => outbox.has(pending))) return true;
       try {
         const reply = parseReply(await route.cluster.sendNow(request, deadlineMs));
+        this.#isInOutage = false;
         batch.forEach((pending, index) => this.#settle(pending, batchItem(reply, index)));
       } catch (error) {
         failure = error;
-        if (error instanceof TallykeepError && error.retryable && performance.now() < endMs) return false;
-        for (const pending of batch) outbox.abandon(pending, error);
+        const isRetryable = error instanceof TallykeepError && error.retryable;
+        const isResent = isRetryable && performance.now() < endMs;
+        if (!isResent) for (const pending of batch) outbox.abandon(pending, error);
+        // A batch that has waited too long in this process says nothing about the cluster.
+        if (isRetryable && !hasCode(error, "too_many_calls")) this.#beginOutage();
+        return !isResent;
       }
       return true;
     };
@@ -134,9 +145,16 @@ export class AuditLog {
       // The request contains a second copy of the text, and a character takes up to two bytes.
       pending.keptBytes = 4 * pending.json.length + ENTRY_OVERHEAD_BYTES;
       backlogBytes += pending.keptBytes;
+      outbox.markPending(pending, pending.json);
       pending.resolve({ success: false, pending: true });
     }
     outbox.resend(batch, trySend);
+  }
+
+  #beginOutage(): void {
+    if (this.#isInOutage) return;
+    this.#isInOutage = true;
+    for (const pending of this.outbox.list()) this.outbox.markPending(pending, pending.json);
   }
 
   #sendUnbatched(pending: PendingEntry): void {

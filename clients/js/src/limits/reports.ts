@@ -8,12 +8,13 @@ import type { WireRequest } from "../transport/transport.js";
 import { FailureLog } from "../util/failure-log.js";
 import { IS_WORKERS } from "../util/platform.js";
 import { type Check, type Cost, costForLimit, listAmounts, mapCost, PROBE } from "./check.js";
+import { PendingCharges } from "./pending-charges.js";
 
 const SUMS_MAX = 100_000;
 /** A charge has less than 4 KiB of JSON, so that a batch stays within 1 MiB. */
 const BATCH_CHARGES_MAX = 250;
 
-type Charge = { type: string | undefined; identifier: string; cost: Cost; time: number };
+export type Charge = { type: string | undefined; identifier: string; cost: Cost; time: number };
 
 const failures = new FailureLog("a charge was not reported", "charges were not reported");
 
@@ -24,6 +25,7 @@ export class UsageReports {
   readonly #sums = new Map<string, Charge>();
   /** The sums that are being sent. They no longer grow, because a retry must have the same body. */
   readonly #batch: Charge[] = [];
+  readonly #pending = new PendingCharges();
   #request: WireRequest | undefined;
   /** When `#request` was created, on the `performance.now()` clock. */
   #createdMs = 0;
@@ -32,8 +34,10 @@ export class UsageReports {
 
   constructor(private readonly route: BindingRoute) {
     this.outbox = new Outbox(route.cluster.settings.timeoutMs, (_, error) => {
-      abandon(this.#batch.splice(0), error, this.#request?.mayBeApplied || this.#isInFlight);
-      abandon([...this.#sums.values()], error);
+      const [batch, sums] = [this.#batch.splice(0), [...this.#sums.values()]];
+      abandon(batch, error, this.#request?.mayBeApplied || this.#isInFlight);
+      abandon(sums, error);
+      this.#pending.delete([...batch, ...sums]);
       this.#sums.clear();
     });
   }
@@ -55,11 +59,13 @@ export class UsageReports {
     const key = [charge.type, charge.identifier, Math.floor(charge.time / 1000), ...Object.keys(charge.cost)].join(
       "\0",
     );
-    const earlier = this.#sums.get(key)?.cost;
-    const cost = mapCost(charge.cost, (amount, name) => amount + costForLimit({ name }, earlier, 0));
+    const earlier = this.#sums.get(key);
+    const cost = mapCost(charge.cost, (amount, name) => amount + costForLimit({ name }, earlier?.cost, 0));
     const isFull = earlier === undefined && this.#sums.size + this.#batch.length >= SUMS_MAX;
     if (isFull || !listAmounts(cost).every(Number.isSafeInteger)) return abandon([charge], "too much usage is waiting");
-    this.#sums.set(key, { ...charge, cost });
+    const sum = Object.assign(earlier ?? {}, charge, { cost });
+    this.#sums.set(key, sum);
+    this.#pending.add(sum, charge.cost);
     this.outbox.add(this);
     if (!this.#isSending) this.outbox.resend([this], () => this.#sendAll());
     this.#isSending = true;
@@ -83,14 +89,15 @@ export class UsageReports {
         const reply = parseReply(await sent.finally(() => (this.#isInFlight = false)));
         if (reply.status !== 200) throw replyError("charge", reply);
         this.outbox.acknowledgedMs = performance.now();
-        this.#batch.splice(0).forEach((charge, index) => {
+        this.#batch.forEach((charge, index) => {
           const item = batchItem(reply, index);
           if (item === reply || item.status !== 200) abandon([charge], replyError("charge", item));
         });
       } catch (error) {
         if (isUndecided(error) && (!this.#request.mayBeApplied || performance.now() < endMs)) return false;
-        abandon(this.#batch.splice(0), error, this.#request.mayBeApplied);
+        abandon(this.#batch, error, this.#request.mayBeApplied);
       }
+      this.#pending.delete(this.#batch.splice(0));
     }
     this.outbox.delete(this);
     this.#isSending = false;

@@ -7,6 +7,7 @@ import type { BindingRoute } from "../transport/cluster.js";
 import { Outbox, RESEND_MS } from "../transport/outbox.js";
 import type { WireRequest } from "../transport/transport.js";
 import { FailureLog } from "../util/failure-log.js";
+import { PendingLog } from "../util/pending-log.js";
 import { IS_WORKERS } from "../util/platform.js";
 import type { Check, Cost } from "./check.js";
 import { readSettledState } from "./confirmation.js";
@@ -35,6 +36,7 @@ export interface Settlement {
 }
 
 const settlementFailures = new FailureLog("a reservation is not settled yet", "reservations are not settled yet");
+const pendingCommits = new PendingLog("commit", "commits");
 
 /** The commits and releases of one binding. */
 export class Settlements {
@@ -47,7 +49,7 @@ export class Settlements {
 
   constructor(private readonly route: BindingRoute) {
     this.#batcher = new Batcher(route, "settlements");
-    this.outbox = new Outbox(route.cluster.settings.timeoutMs, abandonSettlement);
+    this.outbox = new Outbox(route.cluster.settings.timeoutMs, abandonSettlement, pendingCommits);
   }
 
   /**
@@ -64,6 +66,7 @@ export class Settlements {
       const isLostCommit = settlement.item.action === "commit" && !isUndecided(error) && !isCostRejected(error);
       if (needsResend && canResend) {
         settlementFailures.recordFailure(error);
+        if (settlement.item.action === "commit") this.outbox.markPending(settlement, JSON.stringify(settlement.item));
         this.outbox.resend([settlement], () => this.#postAgain(settlement, endMs));
       } else if (needsResend || settlement.isUnawaited || isLostCommit) {
         this.outbox.abandon(settlement, error);

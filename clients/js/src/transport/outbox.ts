@@ -2,6 +2,7 @@
 
 import type { WaitUntil } from "../env.js";
 import { timeoutError } from "../error.js";
+import type { PendingLog } from "../util/pending-log.js";
 import { IS_WORKERS, runAtExit, sleep } from "../util/platform.js";
 
 /** How long a request is resent. Cloudflare ends `waitUntil` 30 s after the response. */
@@ -30,10 +31,14 @@ export class Outbox<Item> {
   readonly #items = new Map<Item, { overdueMs: number; release?: () => void }>();
   readonly #backlog: Resend[] = [];
 
-  /** @param onAbandon Writes an undelivered item to the console. */
+  /**
+   * @param onAbandon Writes an undelivered item to the console.
+   * @param pendingLog Where {@link markPending} writes.
+   */
   constructor(
     readonly timeoutMs: number,
     private readonly onAbandon: (item: Item, error: unknown) => void,
+    private readonly pendingLog?: PendingLog,
   ) {
     runAtExit(abandonAtExit);
   }
@@ -56,16 +61,26 @@ export class Outbox<Item> {
     return this.#items.has(item);
   }
 
+  /** Returns the items, oldest first. */
+  list(): Item[] {
+    return [...this.#items.keys()];
+  }
+
+  /** Writes an item to the console as pending, unless it has ended or has already been written. */
+  markPending(item: Item, json: string): void {
+    if (this.has(item) && !this.pendingLog?.has(item)) this.pendingLog?.write(item, json);
+  }
+
   /** Returns false if the item was already deleted or abandoned. */
   delete(item: Item): boolean {
-    this.#items.get(item)?.release?.();
-    const wasPending = this.#items.delete(item);
-    if (this.#items.size === 0) occupied.delete(this);
-    return wasPending;
+    this.pendingLog?.delete(item);
+    return this.#remove(item);
   }
 
   abandon(item: Item, error: unknown): void {
-    if (this.delete(item)) this.onAbandon(item, error);
+    if (this.#remove(item)) this.onAbandon(item, error);
+    // The item's own line must precede the one that says that nothing is pending.
+    this.pendingLog?.delete(item);
   }
 
   /** Abandons the oldest items that should have ended by `timeMs`. */
@@ -86,12 +101,19 @@ export class Outbox<Item> {
 
   /** Waits for the items so far, or abandons them once nothing was acknowledged for `patienceMs` after `startMs`. */
   async flush(startMs = performance.now(), patienceMs = RESEND_PAUSE_MS + this.timeoutMs): Promise<void> {
-    for (const item of [...this.#items.keys()]) {
+    for (const item of this.list()) {
       while (this.has(item) && performance.now() < Math.max(startMs, this.acknowledgedMs) + patienceMs) {
         await sleep(FLUSH_POLL_MS);
       }
       if (this.has(item)) this.abandon(item, timeoutError());
     }
+  }
+
+  #remove(item: Item): boolean {
+    this.#items.get(item)?.release?.();
+    const wasPending = this.#items.delete(item);
+    if (this.#items.size === 0) occupied.delete(this);
+    return wasPending;
   }
 }
 
