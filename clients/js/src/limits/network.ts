@@ -17,7 +17,7 @@ export function networkOf(
   rejectUnknownOptions(options, ["prefixLength"]);
   const { prefixLength = 64 } = options;
   validateInteger("prefixLength", prefixLength, 1, 64);
-  const [, bracketed, dotted] = /^\[(.*)\](?::\d+)?$|^([\d.]+)(?::\d+)?$/.exec(address ?? "") ?? [];
+  const [, bracketed, dotted] = /^\[(.*)\](?::\d+)?$|^(\d+\.[\d.]+)(?::\d+)?$/.exec(address ?? "") ?? [];
   const text = dotted === undefined ? (bracketed ?? address ?? "").replace(/%.*/, "") : `::ffff:${dotted}`;
   const groups = parseIpv6(text);
   if (groups === undefined) return "unknown";
