@@ -5,13 +5,14 @@ import { type AuditEntry, type AuditLog, type AuditResult, getLog, validateEntry
 import type { AuditExport, AuditPage, AuditQuery, ExportQuery, FeedPage, FeedQuery } from "./audit/reader.js";
 import { exportEntries, readPage } from "./audit/reader.js";
 import type { WaitUntil } from "./env.js";
-import { expectField } from "./error.js";
+import { expectField, parseReply } from "./error.js";
 import { ACCOUNT_FIELDS, GRANT_QUERY_FIELDS, USAGE_QUERY_FIELDS } from "./limits/billing.js";
 import { parseAccount, parseGrant, parseQuery, parseTermsChange } from "./limits/billing.js";
 import type { Check, Cost, Limits, RateLimitResult } from "./limits/check.js";
 import { buildCheck, parseResult, validateCost } from "./limits/check.js";
 import { DEFAULT_TTL_MS } from "./limits/fallback.js";
 import { type DecisionBody, getRouteLimiter, type Limiter, type Resolve } from "./limits/limiter.js";
+import { networkOf } from "./limits/network.js";
 import { Reservation, type ReservationResult, TTL_MS_MAX } from "./limits/reservation.js";
 import type { Account, Grant, Grants, NewGrant, RefundResult, Terms, TermsChange } from "./limits/usage.js";
 import type { GrantQuery, UsagePage, UsageQuery } from "./limits/usage.js";
@@ -43,7 +44,8 @@ export interface Subject {
 export interface RateLimitCheck extends Subject {
   /**
    * A limit, or 1 to 8 limits with different names or windows: the request is counted in all of them, or in none. By
-   * default, the cluster applies its stored policy for `type` (`tallykeep policy`).
+   * default, the cluster applies its stored policy for `type` (`tallykeep policy`). If that policy has a metered limit,
+   * a call with `limits` fails with the code `metered_policy`, because it would not be billed.
    */
   limits?: Limits | undefined;
   /**
@@ -139,7 +141,9 @@ export class Client {
    */
   check(options: RateLimitCheck & DecisionOptions): Promise<RateLimitResult> {
     try {
-      return this.#decide(parseCheck(options, SINGLE_DECISION_FIELDS), options);
+      const check = parseCheck(options, SINGLE_DECISION_FIELDS);
+      if (check.config !== undefined && check.type !== undefined) check.strict = true;
+      return this.#decide(check, options);
     } catch (error) {
       // This method is not async, because that would allocate a second promise for each check.
       return Promise.reject(error);
@@ -197,13 +201,21 @@ export class Client {
     return expectField("refund", await this.#limiter.route.post("/refund", body, options.idempotencyKey), "refunded");
   }
 
-  /** Resets the unmetered counts, or only those of the limit named `limit`, in this process and in the cluster. */
-  async reset(options: Subject & { limit?: string } & KeyOption): Promise<void> {
+  /**
+   * Resets the unmetered counts, or only those of the limit named `limit`, in this process and in the cluster. With a
+   * `type`, an IP address also stands for its `networkOf`. Returns whether the cluster had such a count.
+   */
+  async reset(options: Subject & { limit?: string } & KeyOption): Promise<boolean> {
     rejectUnknownOptions(options, ["identifier", "type", "limit", "idempotencyKey"]);
     rejectAbsentValues(options, ["identifier", "type", "idempotencyKey"]);
     const check = { ...buildCheck(options.identifier, options.type), limit: options.limit };
-    this.#limiter.fallback.counts.reset(check, options.limit);
-    expectField("reset", await this.#limiter.route.post("/reset", check, options.idempotencyKey), "success");
+    const { fallback, route } = this.#limiter;
+    fallback.counts.reset(check, options.limit);
+    const network = check.type === undefined ? "unknown" : networkOf(check.identifier);
+    if (network !== "unknown") fallback.counts.reset({ ...check, identifier: network }, options.limit);
+    const response = await route.cluster.send(route.buildPost("/reset", JSON.stringify(check), options));
+    expectField("reset", parseReply(response), "success");
+    return response.header("x-ratelimit-existed") === "true";
   }
 
   /** Returns one page of metered usage. The token needs the scope `read` or `billing`. */
@@ -256,8 +268,8 @@ export class Client {
 
   /**
    * Logs an entry that the caller need not wait for. Resolves when the entry is durable, and at the latest after the
-   * timeout. Never rejects. During an outage, the entry is resent for up to five minutes, and is then written to the
-   * console. A Worker resends it only with `ctx`, for up to 25 s.
+   * timeout. Never rejects. During an outage, the entry is marked as pending on the console, and resent for up to five
+   * minutes. If it is given up, it is written there as plain JSON. A Worker resends it only with `ctx`, for up to 25 s.
    *
    * @throws {TypeError} synchronously, if the entry lacks `type` or `action`, or an option is unknown.
    */

@@ -13,7 +13,8 @@ const fallbacks = new WeakMap<object, Fallback>();
 
 /**
  * Counts a request of `identifier` against the limit of this `type` (guide, "Rate Limiter" and "Naming Strategies").
- * It is `client.check({ identifier, type, limits: config })` with the guide's result, including the fallback.
+ * It is `client.check({ identifier, type, limits: config })` with the guide's result, including the fallback,
+ * except that `config` also applies under a metered policy, and to a blocked identifier during an outage.
  * Like the guide, it ignores unknown fields of `config`. If `windowMs` is present, it also ignores `window`.
  *
  * @throws {TypeError} if `env` lacks `RATE_LIMITER`, and otherwise in the same cases as `client.check`.
@@ -28,11 +29,12 @@ export function checkRateLimit(
     const resolve = (result: RateLimitResult) => settle(toGuideResult(result));
     const namespace = requireNamespace(env, "RATE_LIMITER");
     const check = buildCheck(identifier, type ?? "", config === undefined ? config : omitUnknownFields(config));
+    const options = { ignoresPolicy: config !== undefined };
     const route = ObjectNamespace.getRoute(namespace);
-    if (route !== undefined) return getRouteLimiter(route).decide(check, {}, resolve, reject);
+    if (route !== undefined) return getRouteLimiter(route).decide(check, options, resolve, reject);
     // The failure of one Cloudflare object implies nothing about other objects, so it does not start an outage.
     if (!fallbacks.has(namespace)) fallbacks.set(namespace, new Fallback(undefined));
-    const pending = new PendingDecision(fallbacks.get(namespace)!, check, {}, resolve, reject);
+    const pending = new PendingDecision(fallbacks.get(namespace)!, check, options, resolve, reject);
     postToObject(namespace, `${type}:${check.identifier}`, "https://rate-limiter/check", pending.json).then(
       (reply) => pending.onReply(reply),
       (error) => pending.onError(error),

@@ -19,7 +19,8 @@ export interface ClientOptions {
   timeoutMs?: number | undefined;
   /**
    * How to decide a check if the cluster returns no decision. `local`, the default, counts it in this process against
-   * the same limit. `allow` allows it, as the guide does, and `deny` denies it.
+   * the same rate limits, but denies it if a metered limit could deny it. `allow` allows it, as the guide does, and
+   * `deny` denies it. Only `allow` starts a queued job whose reservation cannot be confirmed.
    */
   fallback?: "local" | "allow" | "deny" | undefined;
   /**

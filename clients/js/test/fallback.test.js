@@ -38,6 +38,17 @@ test("during an outage, weekly limits that start on different days are counted s
   assert.equal((await check(1)).allowed, false);
 });
 
+test("during an outage, a new time zone continues a count, but two zones in one call keep two counts", async (t) => {
+  const client = await createOfflineClient(t);
+  const daily = (timeZone) => ({ requests: 2, period: "day", timeZone });
+  const zones = ["Europe/Berlin", "Europe/Paris", "Europe/Rome"];
+  const check = (identifier, limits) => ({ identifier, type: "api", limits });
+  assert.equal(await countAllowed(3, (index) => client.check(check("moving", daily(zones[index])))), 2);
+  assert.equal(await countAllowed(3, () => client.check(check("several", zones.map(daily)))), 2);
+  const checks = zones.map((zone) => check("atomic", daily(zone)));
+  assert.equal(await countAllowed(3, () => client.checkAll({ checks })), 2);
+});
+
 const failing = (status, code) => (_, response) => problem(response, status, code, { "Retry-After": "9" });
 const CAUSES = {
   "a timeout": () => {},
@@ -129,13 +140,18 @@ test("during an outage, checks are decided locally without waiting, until a back
   const check = () => client.check({ identifier: "a", type: "login", limits: LIMIT });
   const reason = `tallykeep at ${node.endpoint} returned 503: detail of no_leader`;
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
-  assert.deepEqual(lines(), [`tallykeep: a check got no decision: ${reason}`]);
+  assert.deepEqual(lines(), [
+    `tallykeep: a check got no decision, and was allowed and counted in this process: ${reason}`,
+    `tallykeep: a check got no decision, and was denied by the count in this process: ${reason}`,
+  ]);
   await waitFor("the probe has arrived", () => probes.length === 1);
   // The client has sent a probe to find out whether the node has recovered. While that probe is unanswered, the client
   // must not send another, even 10 s later.
   advance(10_000);
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
-  assert.deepEqual(lines().slice(1), [`tallykeep: 100 checks got no decision: ${reason}`]);
+  assert.deepEqual(lines().slice(2), [
+    `tallykeep: 98 checks got no decision, and were denied by the count in this process: ${reason}`,
+  ]);
   assert.equal(node.requests.length, 2);
   allow(probes[0]);
   await waitFor("the cluster decides again", async () => (await check()).counted !== false);
@@ -253,6 +269,22 @@ test("during an outage, reset clears the local count and throws", async (t) => {
   for (const _ of [1, 2]) {
     assert.equal(await countAllowed(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 2);
     await assert.rejects(client.reset({ identifier: "a", type: "api" }), { name: "TallykeepError" });
+  }
+});
+
+test("during an outage, the reset of an address also clears the local count of its network", async (t) => {
+  const client = await createOfflineClient(t);
+  for (const [identifier, counted, expected] of [
+    ["::ffff:192.0.2.4", "192.0.2.4", 2],
+    ["2001:db8::1", "2001:db8:0:0::/64", 2],
+    ["2001:db8::2", "2001:db8::2", 2],
+    ["alice", "unknown", 0],
+    ["42", "0:0:0:0::/64", 0],
+  ]) {
+    const passed = () => countAllowed(3, () => client.check({ identifier: counted, type: "api", limits: LIMIT }));
+    await passed();
+    await assert.rejects(client.reset({ identifier, type: "api" }), { name: "TallykeepError" });
+    assert.equal(await passed(), expected, identifier);
   }
 });
 
@@ -413,7 +445,7 @@ async function createClientWithPolicies(t, policies, options) {
   return client;
 }
 
-const monthly = (name, requests) => ({ name, requests, period: "month", metered: true });
+const monthly = (name, soft) => ({ name, requests: 0, period: "month", metered: true, soft });
 
 test("a denial during an outage has a retry delay of at most a second if a retry could succeed", async (t) => {
   const nowMs = Date.now();
@@ -422,8 +454,8 @@ test("a denial during an outage has a retry delay of at most a second if a retry
     return { type: "sold", identifier, limits: [{ requests: 0, windowMs: 1_000 }], expiresTime };
   };
   const policies = [
-    { type: "sold", limits: [monthly("tokens", 10), { name: "calls", requests: 5, period: "month" }] },
-    { type: "prepaid", limits: [monthly("tokens", 0)] },
+    { type: "sold", limits: [monthly("tokens"), { name: "calls", requests: 5, period: "month" }] },
+    { type: "prepaid", limits: [monthly("tokens")] },
     block("banned"),
     block("paused", nowMs + 3_600_000),
   ];
@@ -464,12 +496,11 @@ test("a denial during an outage has a retry delay of at most a second if a retry
 
 test("during an outage, commit rejects a single cost for limits reserved with different costs", async (t) => {
   const client = await createClientWithPolicies(t, [
-    { type: "sold", limits: [monthly("tokens", 100), monthly("images", 100)] },
+    { type: "sold", limits: [monthly("tokens", true), monthly("images", true)] },
   ]);
   const { reservation } = await client.reserve({ identifier: "a", type: "sold", cost: { tokens: 100, images: 1 } });
   await assert.rejects(reservation.commit(80), { status: 400, code: "invalid_field" });
   await reservation.commit(0);
-  assert.equal((await client.check({ identifier: "a", type: "sold", cost: 0 })).remaining, 100);
 });
 
 test("a feature that awaits an upgrade fails without a retry or an outage", async (t) => {

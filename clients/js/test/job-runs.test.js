@@ -28,6 +28,8 @@ async function setUp(t, responses, options) {
 
 test("a job's run throws a retryable denial if the cluster cannot confirm its reservation now", async (t) => {
   for (const [fallback, responses] of [
+    [undefined, { extend: OUTAGE }],
+    [undefined, { extend: EXPIRED, confirm: OUTAGE }],
     ["deny", { extend: OUTAGE }],
     ["deny", { extend: EXPIRED, confirm: OUTAGE }],
     ["allow", { extend: EXPIRED, confirm: [503, "not_yet_supported"] }],
@@ -45,17 +47,15 @@ test("a job's run throws a retryable denial if the cluster cannot confirm its re
   }
 });
 
-test("a job that starts during an outage confirms its expired reservation afterwards", async (t) => {
+test('a job that the fallback "allow" starts confirms its expired reservation afterwards', async (t) => {
   captureErrors(t);
-  for (const fallback of ["local", "allow"]) {
-    const responses = { extend: OUTAGE };
-    const { client, calls } = await setUp(t, responses, { fallback });
-    await client.reservation("job").run(() => {
-      responses.extend = EXPIRED;
-      return waitFor("the reservation is confirmed", () => calls.includes("confirm"));
-    });
-    assert.equal(calls.at(-1), "batch");
-  }
+  const responses = { extend: OUTAGE };
+  const { client, calls } = await setUp(t, responses, { fallback: "allow" });
+  await client.reservation("job").run(() => {
+    responses.extend = EXPIRED;
+    return waitFor("the reservation is confirmed", () => calls.includes("confirm"));
+  });
+  assert.equal(calls.at(-1), "batch");
 });
 
 test("the fallback does not hide a wrong token", async (t) => {

@@ -187,10 +187,11 @@ for (const [name, start] of Object.entries(servers)) {
     const offline = new Client({ endpoints: [await deadEndpoint()] });
     const identifier = () => `blocked in ${name}`;
     await admin.changeTerms({ identifier: identifier(), type: "model", block: {} });
+    await admin.changeTerms({ identifier: identifier(), type: "own", block: {} });
     for (const [options, status, body] of [
       [{ client, type: "prepaid" }, 402, "Insufficient credits"],
       [{ client, type: "model", identifier }, 403, "Access blocked"],
-      [{ client, type: "model", identifier, limits: LIMIT }, 403, "Access blocked"],
+      [{ client, type: "own", identifier, limits: LIMIT }, 403, "Access blocked"],
       [{ client: offline, type: "model" }, 429, "Rate limiter outage, try again shortly"],
       [{ client, type: "prepaid", message: "Mine" }, 402, "Mine"],
       [{ client, type: "model", identifier, message: ({ reason }) => ({ reason }) }, 403, '{"reason":"blocked"}'],

@@ -32,7 +32,7 @@ test("a check with several limits returns a result for each limit", async (t) =>
   assert.deepEqual(
     node.requests.map(({ body }) => JSON.parse(body)),
     [
-      { checks: [{ identifier: "a", type: "login", config: limits, cost: { tokens: 18 } }] },
+      { checks: [{ identifier: "a", type: "login", config: limits, cost: { tokens: 18 }, strict: true }] },
       { checks: [{ identifier: "a", type: "login", cost: 0 }] },
     ],
   );

@@ -86,7 +86,7 @@ test("a program with undelivered usage exits without waiting, and prints that us
 
 test("a callback that throws in an outage is billed only its recorded cost, even if the reserved cost was a number", async (t) => {
   captureErrors(t);
-  const limits = ["a", "b"].map((name) => ({ name, requests: 100, period: "year", metered: true }));
+  const limits = ["a", "b"].map((name) => ({ name, requests: 100, period: "year", metered: true, soft: true }));
   const charges = [];
   const node = await startFakeNode(t, ({ url }, response, body) => {
     if (url.startsWith("/reserve")) return problem(response, 507, "reservations_full");

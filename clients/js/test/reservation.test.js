@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { Client, rateLimitHeaders } from "tallykeep-client";
+import { checkRateLimit, Client, durableObjects, rateLimitHeaders } from "tallykeep-client";
 
 import { ALLOWED, COUNTED, deadEndpoint, startFakeNode, json } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
@@ -219,7 +219,8 @@ test("the client can grant, spend, list and revoke prepaid credits", async () =>
   assert.equal((await use(30)).balance, 70);
   await assert.rejects(client.reset({ ...customer, limit: "tokens" }), { status: 400 });
   assert.equal((await use(30)).allowed, false);
-  await client.reset({ ...customer, limit: "burst" });
+  assert.equal(await client.reset({ ...customer, limit: "burst" }), true);
+  assert.equal(await client.reset(customer), false);
   await client.charge({ ...customer, cost: { tokens: 5 }, time: Date.now() });
   assert.equal((await use(30)).balance, 35);
   assert.equal((await client.listGrants(customer)).grants[0].balance, 35);
@@ -234,9 +235,26 @@ test("the client can grant, spend, list and revoke prepaid credits", async () =>
   assert.deepEqual(await readTotals(client, customer.identifier, customer.type), { tokens: 61 });
   const anchorTime = (Math.floor(Date.now() / 1000) + 3_600) * 1000;
   assert.equal(
-    (await client.check({ ...customer, limits: { requests: 1, period: "year", anchorTime } })).resetTime,
+    (await client.check({ identifier: "a", limits: { requests: 1, period: "year", anchorTime } })).resetTime,
     anchorTime,
   );
+});
+
+test("a call with its own limits fails under a metered policy, except for the guide's check", async () => {
+  await cluster.run("policy", "put", "paid", "tokens=0/year,metered");
+  const client = new Client({ url: cluster.url, timeoutMs: 60_000, fallback: "allow" });
+  const check = { identifier: "a", type: "paid", limits: LIMIT };
+  for (const call of [
+    () => client.check(check),
+    () => client.check({ ...check, cost: 0 }),
+    () => client.checkAll({ checks: [check] }),
+    () => client.reserve(check),
+    () => client.charge(check),
+  ]) {
+    await assert.rejects(call(), { name: "TallykeepError", status: 400, code: "metered_policy" });
+  }
+  const { allowed, counted } = await checkRateLimit(durableObjects({ client }), "a", "paid", LIMIT);
+  assert.deepEqual([allowed, counted], [true, undefined]);
 });
 
 test("listGrants without an identifier pages through the credits of all customers", async () => {
@@ -265,7 +283,7 @@ test("a billing token can change a customer's plan and read the usage log", asyn
   assert.deepEqual([terms.plan, terms.pendingPlan.atPeriodEnd, terms.limits[0].requests], ["pro", true, 50]);
   assert.deepEqual(await client.getTerms(customer), terms);
   assert.equal((await client.changeTerms({ ...customer, remove: ["pendingPlan"] })).pendingPlan, null);
-  const { entries } = await client.query({ type: "sold", order: "asc" });
+  const { entries } = await client.query({ type: "sold", action: "terms", order: "asc" });
   assert.deepEqual(
     entries.map(({ action, details }) => [action, details.before.plan]),
     [
@@ -282,7 +300,7 @@ test("a billing token can receive new usage log entries as they are written", as
   let cursor;
   for (const name of ["first", "second"]) {
     const [page] = await Promise.all([
-      client.readFeed({ type: "followed", cursor, waitMs: 30_000 }),
+      client.readFeed({ type: "followed", action: "grant", cursor, waitMs: 30_000 }),
       client.grant({ identifier: name, type: "followed", id: "payment", limit: "tokens", amount: 1 }),
     ]);
     const events = page.entries.map(({ entry }) => [entry.action, entry.userId]);
@@ -302,9 +320,7 @@ test("a long poll waits on a single node for longer than the request timeout", a
 
 test("billed usage includes the requests that the client allowed while all nodes were down", async (t) => {
   captureErrors(t);
-  await cluster.run("policy", "put", "plan", "small=20/year,metered", "large=100/year,metered");
-  await cluster.run("plans", "put", "plan", "payg", "small=soft");
-  await cluster.run("terms", "plan", "plan", "b", "payg");
+  await cluster.run("policy", "put", "plan", "small=20/year,metered,soft", "large=100/year,metered,soft");
   const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
   await client.check({ identifier: "b", type: "plan", cost: 0 });
   const use = async (cost) => (await client.check({ identifier: "a", type: "plan", cost })).allowed;
@@ -322,8 +338,9 @@ test("billed usage includes the requests that the client allowed while all nodes
   await repeated.commit({ large: 2 });
   await repeated.commit({ large: 2 });
   const partial = await reserve({ large: 50 });
-  await assert.rejects(partial.commit({ small: 1 }), { code: "unknown_limit" });
+  await assert.rejects(partial.commit({ typo: 1 }), { code: "unknown_limit" });
   await partial.commit(7);
+  await (await reserve({ large: 10 })).commit({ small: 16 });
   const parts = [
     { identifier: "b", type: "plan", cost: { small: 0, large: 1 } },
     { identifier: "c", type: "plan", cost: { large: 1 } },
@@ -334,32 +351,17 @@ test("billed usage includes the requests that the client allowed while all nodes
   await (await client.reserveAll({ checks: parts })).reservation.commit({ small: 2 });
   assert.equal((await client.check({ identifier: "b", type: "plan", cost: { small: 500 } })).allowed, true);
   await (await reserve(3)).release();
-  const admitted = [];
-  for (const cost of [
-    { small: 8 },
-    { small: 8 },
-    { small: 1 },
-    { small: 0 },
-    { large: 5 },
-    { small: 0, large: 5 },
-    101,
-  ]) {
-    admitted.push(await use(cost));
-  }
-  assert.deepEqual(admitted, [true, true, false, false, true, true, false]);
-  await assert.rejects(client.reset({ identifier: "a", type: "plan" }));
-  assert.equal(await use({ small: 1 }), false);
-  await client.check({ identifier: "a", type: "plan", limits: LIMIT });
   await reserve({ large: 9 });
   // Usage must be billed even if the client was created during the outage and has no cached policy.
   const fresh = new Client({ url: cluster.url, timeoutMs: 60_000, fallback: "allow" });
   await (await reserve(undefined, fresh)).commit({ large: 300 });
+  await (await reserve({ large: 0 }, fresh)).commit({ small: 40 });
   await cluster.start(1);
   await waitFor("reports arrive without further checks", async () => (await readTotals(client, "a", "plan")).small > 2);
   await waitFor("the commit is resent", async () => (await readTotals(client, "a", "plan")).large > 1_000);
   await Promise.all([client.flush(), fresh.flush()]);
   assert.deepEqual(await readTotals(client, "a", "plan"), {
-    small: 1 + 4 + 16 + 1,
+    small: 1 + 4 + 16 + 1 + 40,
     large: 1 + 2 + 7 + 10 + 300 + 1_000,
   });
   assert.deepEqual(await readTotals(client, "b", "plan"), { small: 3 + 2 + 500, large: 3 + 1 });

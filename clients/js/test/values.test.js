@@ -181,7 +181,10 @@ test("an anchor time is rounded down to the second", async () => {
   for (const anchorTime of [new Date(secondMs + 999), secondMs + 999.5, secondMs + 999]) {
     const terms = await client.changeTerms({ ...account, billingPeriod: { anchorTime } });
     assert.equal(terms.billingPeriod.anchorTime, secondMs);
-    const { resetTime } = await client.check({ ...account, limits: { requests: 9, period: "day", anchorTime } });
+    const { resetTime } = await client.check({
+      identifier: "anchor",
+      limits: { requests: 9, period: "day", anchorTime },
+    });
     assert.equal(resetTime, secondMs + DAY_MS);
   }
   const expiresTime = secondMs + DAY_MS + 999;
@@ -370,7 +373,7 @@ test("every check that can never be allowed is denied, and logs why at most ever
     [{ [`\n\u009b${"x".repeat(9_000)}`]: 5 }, /no limit can be called/],
     [`\n\u009b${"x".repeat(9_000)}`, /but is the string/],
   ]) {
-    const check = { identifier: "hopeless", type: "api", limits: limits ?? undefined, cost };
+    const check = { identifier: "hopeless", type: limits ? "own" : "api", limits: limits ?? undefined, cost };
     for (const caller of limits ? [client, offline] : [client]) {
       for (const call of calls) {
         advance(10_001);
@@ -381,7 +384,7 @@ test("every check that can never be allowed is denied, and logs why at most ever
           .filter((line) => line.includes("can never be allowed"));
         assert.equal(logged.length, 1, `${why} ${call}`);
         assert.match(logged[0], why);
-        assert.match(logged[0], /^[ -~]{1,400}\(type "api"\)$/);
+        assert.match(logged[0], /^[ -~]{1,400}\(type "(own|api)"\)$/);
       }
     }
   }
@@ -394,8 +397,9 @@ function createFallbackClient() {
   return new Client({ endpoints, fetch: intercept, fallback: "allow", timeoutMs: 60_000 });
 }
 
-test("if part of the recorded cost is rejected, run bills the rest, and logs what it has not billed", async (t) => {
+test("run bills each recorded limit, even an unreserved one, and logs a name that it cannot bill", async (t) => {
   const lines = captureErrors(t);
+  const printed = t.mock.method(console, "log", () => {}).mock;
   const [warm, cold] = [createFallbackClient(), createFallbackClient()];
   await warm.check({ identifier: "warm", type: "model" });
   const reserveIn = (caller) => async (check) => (await caller.reserve(check)).reservation;
@@ -408,8 +412,10 @@ test("if part of the recorded cost is rejected, run bills the rest, and logs wha
   const bills = [];
   for (const [source, reserve] of Object.entries(sources)) {
     for (const [recorded, hasFailed, billed, text] of [
-      [{ input: 200, output: 300 }, false, 300, /Billed: {"output":300}.* Not billed: {"input":200}/],
-      [{ input: 200, output: 300 }, true, 300, /Billed: {"output":300}.* Not billed: {"input":200}/],
+      [{ input: 200, output: 300 }, false, 500],
+      [{ input: 200 }, true, 200],
+      [{ inpt: 200, output: 300 }, false, 300, /Billed: {"output":300}.* Not billed: {"inpt":200}/],
+      [{ inpt: 200, output: 300 }, true, 300, /Billed: {"output":300}.* Not billed: {"inpt":200}/],
       [{ outpt: 300 }, false, 1_000, /Billed: the reserved cost\. Not billed: {"outpt":300}/],
       [{ outpt: 300 }, true, 0, /Billed: nothing, because the work failed\. Not billed: {"outpt":300}/],
     ]) {
@@ -420,14 +426,23 @@ test("if part of the recorded cost is rejected, run bills the rest, and logs wha
       const before = lines().length;
       reservation.record(recorded);
       await reservation.run(() => assert.ok(!hasFailed)).catch((error) => assert.ok(hasFailed, error));
-      const logged = lines().slice(before);
-      assert.equal(logged.length, 1, source);
+      bills.push([account, billed, source]);
+      const logged = lines()
+        .slice(before)
+        .filter((line) => line.includes("Not billed"));
+      // Without the policy, a name is known to be wrong only when the cluster rejects its charge.
+      const isRejected = text !== undefined && source !== "fallback without the policy";
+      assert.equal(logged.length, isRejected ? 1 : 0, source);
+      if (!isRejected) continue;
       assert.match(logged[0], text);
       assert.equal(logged[0].includes(account.identifier), source !== "id");
-      bills.push([account, billed, source]);
     }
   }
   await Promise.all([warm.flush(), cold.flush()]);
+  assert.deepEqual(
+    printed.calls.map((call) => JSON.parse(call.arguments[0]).cost),
+    [{ inpt: 200 }, { inpt: 200 }, { outpt: 300 }, { outpt: 300 }],
+  );
   for (const [account, billed, source] of bills) {
     const { periods } = await client.queryUsage(account);
     assert.equal(

@@ -75,13 +75,13 @@ export class HitCounter {
       await client.refund({ identifier: check.identifier, type, amount: 1 });
     } catch (error) {
       if (!isUndecided(error)) throwWithoutStatus(error);
-      fallback.failures.recordFailure(error);
+      fallback.warnings.recordLostRefund(error);
     }
   }
 
   /** Deletes the hits of a key. */
-  reset(key: string): Promise<void> {
-    return this.#options.client.reset({ identifier: key, type: this.#options.type }).catch(throwWithoutStatus);
+  async reset(key: string): Promise<void> {
+    await this.#options.client.reset({ identifier: key, type: this.#options.type }).catch(throwWithoutStatus);
   }
 
   /**

@@ -147,6 +147,8 @@ export interface Check {
   readonly config: Limit | Limit[] | undefined;
   /** Null if no limit can allow the cost. The check is then denied without being sent. */
   readonly cost: Cost | undefined | null;
+  /** Makes the cluster reject a plain check with `config` under a metered policy, even if the guide could send it. */
+  strict?: true;
 }
 
 /**

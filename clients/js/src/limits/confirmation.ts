@@ -11,8 +11,8 @@ export async function confirm(route: BindingRoute, fallback: Fallback, id: strin
   try {
     return await renewOrReadmit(route, id);
   } catch (error) {
-    if (isUndecided(error) && route.cluster.settings.fallback !== "deny") {
-      fallback.failures.recordFailure(error);
+    if (isUndecided(error) && route.cluster.settings.fallback === "allow") {
+      fallback.warnings.recordUnconfirmedJob(error);
       return { sentMs: performance.now(), leftMs: 0 };
     }
     if (!hasCode(error, "reservation_settled")) throw explainFailure(id, error);

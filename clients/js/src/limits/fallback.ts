@@ -3,23 +3,25 @@
  * arrives").
  */
 
+import { KnownBlocks } from "./blocks.js";
+import { evictOldest, toKey } from "./cache.js";
 import type { Check, CheckResult, Cost, Limit, LimitResult, RateLimitResult } from "./check.js";
 import { costForLimit, explainUnknownNames, listAmounts, logHopeless, mapCost } from "./check.js";
 import { selectConsulted, uncountedDenial } from "./check.js";
 import type { WaitUntil } from "../env.js";
 import { type Reply, TallykeepError } from "../error.js";
-import { FailureLog } from "../util/failure-log.js";
 import { capacityOf, LocalCounts, type LocalHold } from "./local-counts.js";
 import type { Settings } from "../options.js";
 import type { ReleaseOutcome } from "./unacknowledged.js";
 import { UsageReports } from "./reports.js";
 import type { BindingRoute } from "../transport/cluster.js";
+import { OutageWarnings, type Outcome } from "./warnings.js";
 
-/** Maximum number of cached policies and plans, and of cached identifiers with terms. */
-const CACHED_MAX = 10_000;
 export const DEFAULT_TTL_MS = 60_000;
 /** The longest wait that a denial states, because the cluster may be back at any moment. */
 export const RETRY_MS_MAX = 1_000;
+/** The only limit of a blocked identifier, as a response lists it. */
+const BLOCK: Limit = { requests: 0, windowMs: 1_000 };
 
 /** An element of a response's `policies`: the limits of a type, of a plan, or of one stage of an identifier's terms. */
 interface Policy {
@@ -27,12 +29,14 @@ interface Policy {
   identifier?: string | undefined;
   plan?: string | undefined;
   /** Absent for an identifier that has the limits of its `plan`, or else of its type. */
-  limits?: Limit[];
+  limits?: Limit[] | undefined;
   expiresTime?: number | undefined;
 }
 
 interface DecideOptions {
   listsResults?: boolean;
+  /** Whether the check's own limits apply even under a block or a metered policy. */
+  ignoresPolicy?: boolean | undefined;
   /** Set for a reservation, which is reported only when it is settled. */
   ttlMs?: number | undefined;
   /** Whether the cluster may bill the request although no decision arrived. */
@@ -50,9 +54,8 @@ interface Decision {
 
 export class Fallback {
   readonly counts = new LocalCounts();
-  readonly failures = new FailureLog("a check got no decision", "checks got no decision");
-  /** Separate from `failures`, in which the lines for other checks would hide the remedy. */
-  readonly #unknownPolicies = new FailureLog("a check was denied in an outage", "checks were denied in an outage");
+  readonly blocks = new KnownBlocks();
+  readonly warnings = new OutageWarnings();
   readonly reports: UsageReports | undefined;
   readonly #settings: Settings | undefined;
   /** The cached limits, keyed by type and plan. A type's own policy has no plan. */
@@ -79,8 +82,14 @@ export class Fallback {
     const listed = new Map<string, Policy[]>();
     for (const policy of policies) {
       const key = toKey(policy.type, policy.identifier ?? policy.plan);
-      if (typeof policy.identifier !== "string") this.#plans.set(key, policy);
-      else listed.set(key, [...(listed.get(key) ?? []), policy]);
+      const { type, identifier, limits, expiresTime } = policy;
+      if (typeof identifier !== "string") {
+        this.#plans.set(key, policy);
+        continue;
+      }
+      if (isBlock(limits)) this.blocks.add({ type, identifier }, expiresTime ?? Infinity);
+      // If the block is lifted early, the stage's plan applies.
+      listed.set(key, [...(listed.get(key) ?? []), isBlock(limits) ? { ...policy, limits: undefined } : policy]);
     }
     for (const [key, stages] of listed) this.#stages.set(key, stages);
     evictOldest(this.#plans);
@@ -92,27 +101,37 @@ export class Fallback {
    * @param error The reason why the cluster returned no decision.
    */
   decide(checks: readonly Check[], error: unknown, options: DecideOptions): Decision {
-    const { listsResults, ttlMs, mayBeBilled, released, ctx } = options;
-    this.failures.recordFailure(error);
+    const { listsResults, ignoresPolicy, ttlMs, mayBeBilled, released, ctx } = options;
     const nowMs = Date.now();
     const mode = this.#settings?.fallback ?? "local";
+    const heedsBlocks = mode !== "allow" && !ignoresPolicy;
+    const isBlocked = (check: Check, atMs: number) => heedsBlocks && this.blocks.has(check, atMs);
     // Terms change neither the names of a policy's limits, nor which of them are metered.
     const defined = checks.map(({ type, config }) => (config ? [config].flat() : this.#plans.get(toKey(type))?.limits));
     const known = checks.map((check) => this.#findLimits(check, nowMs));
     const isInvalid = checks.some((check, index) => reportInvalidCost(check, known[index], defined[index]));
-    const unknown = mode === "local" ? checks.find((_, index) => known[index] === undefined) : undefined;
-    if (unknown !== undefined) {
-      this.#unknownPolicies.recordFailure(
-        `this client has not yet received the policy of type ${JSON.stringify(unknown.type)}, so it denies all such ` +
-          "checks. To count them in memory instead, set the client's option fallbackLimit",
-      );
+    const isHopeless = checks.some(
+      (check, index) =>
+        isBlocked(check, Number.MAX_SAFE_INTEGER) || this.#isHopeless(check, known[index], defined[index]),
+    );
+    const deny = (outcome: Outcome, why = error): Decision => {
+      this.warnings.recordCheck(outcome, why);
+      return { result: isHopeless ? uncountedDenial("outage") : denyForNow() };
+    };
+    if (mode === "deny") return deny("deny");
+    if (checks.some((check) => isBlocked(check, nowMs))) return deny("blocked");
+    if (isInvalid) return deny("invalid");
+    if (mode === "local") {
+      if (!ignoresPolicy && checks.some((check) => this.#bypassesMeteredPolicy(check))) return deny("meteredPolicy");
+      // The policy's own limits are the most recent, and so may show a cap that a cached plan or stage does not.
+      const isMetered = checks.some(({ cost }, at) => needsCluster(known[at], cost) || needsCluster(defined[at], cost));
+      if (isMetered) return deny("metered");
+      const unknown = checks.find((_, index) => known[index] === undefined);
+      if (unknown !== undefined) return deny("unknownPolicy", explainUnknownPolicy(unknown, error));
+      if (isHopeless) return deny("exhausted");
     }
-    const isHopeless = checks.some((check, index) => this.#isHopeless(check, known[index], defined[index]));
-    if (isHopeless && (isInvalid || mode !== "allow")) return { result: uncountedDenial("outage") };
-    if (mode === "deny" || isInvalid || unknown !== undefined) return { result: denyForNow() };
     const limited = checks.map((check, index) => {
-      const consulted = mode === "allow" ? [] : selectConsulted(known[index]!, check.cost);
-      return { check, limits: consulted.filter(({ soft }) => !soft) };
+      return { check, limits: mode === "allow" ? [] : known[index]!.filter(({ soft, metered }) => !soft && !metered) };
     });
     const { results: byLimit, hold } = this.counts.take(limited, nowMs, ttlMs ?? DEFAULT_TTL_MS);
     // `allow` returns the result in the guide's section "Error Handling".
@@ -121,8 +140,8 @@ export class Fallback {
     const results = byLimit.map((limits) => (limits.length === 0 ? unenforced : combineLimitResults(limits)));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
-    const report = (actual?: Cost, hasFailed = false, isInDoubt = mayBeBilled) => {
-      for (const [index, check] of checks.entries()) {
+    const report = (billed: readonly Check[], actual?: Cost, hasFailed = false, isInDoubt = mayBeBilled) => {
+      for (const [index, check] of billed.entries()) {
         const metered = defined[index]?.filter((limit) => limit.metered);
         if (metered?.length === 0) continue;
         const byDefault = mapCost(check.cost ?? 1, (amount) => (hasFailed ? 0 : amount));
@@ -134,13 +153,16 @@ export class Fallback {
       }
     };
     const result = { ...summary, ...details, counted: false };
+    const isCounted = byLimit.some((some) => some.length > 0);
+    this.warnings.recordCheck(!result.allowed ? "exhausted" : isCounted ? "counted" : "uncounted", error);
     if (!result.allowed) return { result: toOutageDenial(result, nowMs) };
-    if (ttlMs === undefined) report();
+    if (ttlMs === undefined) report(checks);
     const settle: LocalHold["settle"] = (cost, atMs, hasFailed) => {
-      const omission = validateCommit(cost, checks, defined);
+      const billed = addUnreservedNames(cost, checks, defined);
+      const omission = validateCommit(cost, billed, defined);
       hold.settle(cost, atMs, hasFailed);
-      if (mayBeBilled && released) released.listen((isReleased) => report(cost, hasFailed, !isReleased));
-      else report(cost, hasFailed);
+      if (mayBeBilled && released) released.listen((isReleased) => report(billed, cost, hasFailed, !isReleased));
+      else report(billed, cost, hasFailed);
       return omission;
     };
     return { result, hold: { ...hold, settle } };
@@ -152,13 +174,18 @@ export class Fallback {
    */
   #isHopeless(check: Check, applied: Limit[] | undefined, defined: Limit[] | undefined): boolean {
     if (defined === undefined) return false;
-    // A block is cached as a limit of 0.
     const isImpossible = (limit: Limit) =>
       !limit.metered && !limit.soft && (limit.requests === 0 || exceedsCapacity(check.cost, limit));
     const stages = [applied, this.#findLimits(check, Number.MAX_SAFE_INTEGER)];
     return (
       explainUnknownNames(check.cost, defined) !== undefined || stages.every((limits) => limits?.some(isImpossible))
     );
+  }
+
+  /** Returns true if the cluster is known to reject the check, because its own limits would leave it unbilled. */
+  #bypassesMeteredPolicy({ type, config }: Check): boolean {
+    if (type === undefined || config === undefined) return false;
+    return this.#plans.get(toKey(type))?.limits?.some(({ metered }) => metered) ?? false;
   }
 
   /** Returns the limits that apply to a check, or undefined if they are unknown. */
@@ -171,10 +198,27 @@ export class Fallback {
   }
 }
 
+function isBlock(limits: Limit[] | undefined): boolean {
+  if (limits?.length !== 1) return false;
+  const { requests, windowMs, name, metered, soft } = limits[0]!;
+  return requests === BLOCK.requests && windowMs === BLOCK.windowMs && !name && !metered && !soft;
+}
+
+/** Returns true if the cost consults a metered limit that may deny it. One is listed as soft only if no cap can apply. */
+function needsCluster(limits: readonly Limit[] | undefined, cost: Check["cost"]): boolean {
+  return selectConsulted(limits ?? [], cost).some(({ metered, soft }) => metered && !soft);
+}
+
+function explainUnknownPolicy({ type }: Check, error: unknown): string {
+  return (
+    `${error instanceof Error ? error.message : String(error)}. This client has not yet received the policy of type ` +
+    `${JSON.stringify(type)}. If it is not metered, set the client's option fallbackLimit to count such checks in memory`
+  );
+}
+
 /**
  * Returns true if the cluster would deny the cost regardless of its counters, and logs why.
- * @param defined The limits that the cost may name. They differ from `applied` for a blocked identifier, and are
- * undefined if the `fallbackLimit` applies.
+ * @param defined The limits that the cost may name. They are undefined if the `fallbackLimit` applies.
  */
 function reportInvalidCost(check: Check, applied: Limit[] | undefined, defined: Limit[] | undefined): boolean {
   if (applied === undefined) return false;
@@ -185,7 +229,7 @@ function reportInvalidCost(check: Check, applied: Limit[] | undefined, defined: 
 }
 
 function explainExcess(cost: Check["cost"], limit: Limit | undefined): string | undefined {
-  // A limit of 0, such as a block, is meant to deny every cost.
+  // A limit of 0 is meant to deny every cost.
   if (limit === undefined || limit.requests === 0) return undefined;
   const name = limit.name ? JSON.stringify(limit.name) : "without a name";
   const remedy =
@@ -212,6 +256,39 @@ function toOutageDenial<Result extends Omit<RateLimitResult, "counted">>(result:
 }
 
 /**
+ * Returns the checks as if they had reserved 0 of the unreserved metered limits that a commit names
+ * (docs/reference/counting.md, rule 13). A policy that is not known may have any limit.
+ */
+function addUnreservedNames(
+  cost: Cost | undefined,
+  checks: readonly Check[],
+  defined: (Limit[] | undefined)[],
+): Check[] {
+  const billed = [...checks];
+  for (const name of listUnreservedNames(cost, checks, defined)) {
+    const [owner, ...others] = [...defined.keys()].filter(
+      (index) => defined[index]?.some((limit) => limit.metered && limit.name === name) ?? true,
+    );
+    if (owner === undefined || others.length > 0) continue;
+    // The reserved cost is an object, because a number reserves every limit.
+    billed[owner] = { ...billed[owner]!, cost: { ...(billed[owner]!.cost as object), [name]: 0 } };
+  }
+  return billed;
+}
+
+function listUnreservedNames(
+  cost: Cost | undefined,
+  checks: readonly Check[],
+  defined: (Limit[] | undefined)[],
+): string[] {
+  // Under an unknown policy, a number may have reserved any limit, and an object no metered limit that it omits.
+  const mayInclude = (reserved: Cost, limits: Limit[] | undefined, name: string) =>
+    selectReserved(limits ?? [{ name, requests: 0, metered: true }], reserved).some((limit) => limit.name === name);
+  const isReserved = (name: string) => checks.some((check, index) => mayInclude(check.cost ?? 1, defined[index], name));
+  return Object.keys(cost ?? {}).filter((name) => !isReserved(name));
+}
+
+/**
  * Rejects the cost of a commit as the cluster would (docs/reference/counting.md, rule 13).
  * @param defined The limits of each check, where they are known.
  * @returns The error for names that are not billed, but may be valid names of unmetered limits in an unknown policy.
@@ -220,10 +297,7 @@ function validateCommit(cost: Cost | undefined, checks: readonly Check[], define
   const reserved = checks.map((check, index) => selectReserved(defined[index] ?? [], check.cost ?? 1));
   const rejection = (code: string, why: string, unknownLimits?: string[]) =>
     new TallykeepError(why, { status: 400, code, unknownLimits, retryable: false });
-  // Under an unknown policy, a number may have reserved any limit, and an object no metered limit that it omits.
-  const mayInclude = ({ cost = 1 }: Check, index: number, name: string) =>
-    defined[index] ? reserved[index]!.some((limit) => limit.name === name) : costForLimit({ name }, cost, -1) >= 0;
-  const unknown = Object.keys(cost ?? {}).filter((name) => !checks.some((one, index) => mayInclude(one, index, name)));
+  const unknown = listUnreservedNames(cost, checks, defined);
   const why = `the cost names limits that were not reserved: ${JSON.stringify(unknown)}`;
   const omission = unknown.length === 0 ? undefined : rejection("unknown_limit", why, unknown);
   if (omission !== undefined && !defined.includes(undefined)) throw omission;
@@ -260,29 +334,13 @@ function splitByName(cost: Cost): Cost[] {
   return typeof cost === "number" ? [cost] : Object.entries(cost).map(([name, amount]) => ({ [name]: amount }));
 }
 
-/** Shrinks a cache to its bound. Call it once per response, because each new iterator steps over the deleted entries. */
-function evictOldest(cache: Map<string, unknown>): void {
-  if (cache.size <= CACHED_MAX) return;
-  for (const key of cache.keys()) {
-    cache.delete(key);
-    if (cache.size === CACHED_MAX) break;
-  }
-}
-
-/** Returns the key of a plan or an identifier. Without a name, it is the key of the type's own policy. */
-function toKey(type: string | undefined, name = ""): string {
-  return `${type}\0${name}`;
-}
-
 function withoutNulls(limit: Limit): Limit {
   return Object.fromEntries(Object.entries(limit).filter(([, value]) => value !== null)) as Limit;
 }
 
 /** Returns true if the limit could never allow this cost. A plain number does not apply to a `concurrency` limit. */
 function exceedsCapacity(cost: Check["cost"], limit: Limit): boolean {
-  if (limit.soft) return false;
-  // Credits may cover a cost above the allowance.
-  if (limit.metered && limit.period !== undefined) return false;
+  if (limit.soft || limit.metered) return false;
   if (limit.algorithm === "concurrency" && typeof cost === "number") return false;
   return costForLimit(limit, cost, 1) > Math.max(1, capacityOf(limit));
 }

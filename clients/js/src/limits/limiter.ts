@@ -25,7 +25,12 @@ const PROBE_PAUSE_MS = 100;
 /** The request body of a check, of an atomic batch, or of a reservation, which is the only one with a `ttlMs`. */
 export type DecisionBody = (Check | { checks: Check[]; atomic?: true }) & { ttlMs?: number; onExpiry?: unknown };
 
-type SendOptions = { readonly ctx?: WaitUntil | undefined; readonly idempotencyKey?: string | undefined };
+interface SendOptions {
+  readonly ctx?: WaitUntil | undefined;
+  readonly idempotencyKey?: string | undefined;
+  /** Set for the guide's check with its own limits, to which the fallback applies nothing else. */
+  readonly ignoresPolicy?: boolean;
+}
 
 /** Receives a result. A reservation also gets its id in the cluster, or its hold in this process. */
 export type Resolve = (result: RateLimitResult, held?: string | LocalHold) => void;
@@ -56,7 +61,7 @@ export class PendingDecision implements BatchItem {
     this.#leaveBacklog();
     try {
       this.resolve(parseResult("check", reply, this.checks), (reply.body as { reservation?: string }).reservation);
-      this.fallback.failures.recordSuccess();
+      this.fallback.warnings.recordSuccess();
     } catch (error) {
       this.onError(error, request);
     }
@@ -67,11 +72,12 @@ export class PendingDecision implements BatchItem {
     const isUnacknowledged = this.released !== undefined;
     const isLost = isUnacknowledged && hasCode(error, "reservation_expired");
     if (!isLost && !isUndecided(error)) return this.reject(error);
-    const { ctx } = this.options;
+    const { ctx, ignoresPolicy } = this.options;
     const { ttlMs, onExpiry } = this.body;
     // A reservation whose response was lost cannot be committed, so the cluster bills it only on expiry.
     const mayBeBilled = (isUnacknowledged || request?.mayBeApplied) && (ttlMs === undefined || onExpiry === "charge");
-    const options = { listsResults: "checks" in this.body, ttlMs, mayBeBilled, released: this.released, ctx };
+    const listsResults = "checks" in this.body;
+    const options = { listsResults, ignoresPolicy, ttlMs, mayBeBilled, released: this.released, ctx };
     const { result, hold } = this.fallback.decide(this.checks, error, options);
     this.resolve(result, hold);
   }
@@ -115,7 +121,7 @@ export class Limiter {
     const pending = new PendingDecision(this.fallback, body, options, resolve, reject);
     const { ctx, idempotencyKey } = options;
     if (this.#shouldBypassCluster(checks[0]!, ctx)) return pending.onError(this.#outage?.error);
-    const isAtomic = "checks" in body && body.ttlMs === undefined;
+    const isAtomic = isAtomicCheck(body);
     // In a Worker, calls never wait for each other, and may be dropped without a result.
     if (!IS_WORKERS) pending.backlog = isAtomic || idempotencyKey !== undefined ? this.#unbatched : this.#batched;
     const lane = pending.backlog?.add(checks) ?? LANES.ordinary;
@@ -153,6 +159,8 @@ export class Limiter {
     // probe.
     if (this.#isInOutage() && !IS_WORKERS) throw this.#outage?.error;
     const reply = await this.#observe(send(), deadlineMs);
+    const body = Object(reply.body);
+    this.fallback.blocks.update(batch, isAtomicCheck(batch[0]!.body) ? [body] : (body.results ?? []));
     this.fallback.cachePolicies(reply, () =>
       batch.flatMap(({ checks }, index) => ("allowed" in Object(batchItem(reply, index).body) ? checks : [])),
     );
@@ -219,6 +227,10 @@ export class Limiter {
     ctx?.waitUntil(probed);
     return true;
   }
+}
+
+function isAtomicCheck(body: DecisionBody): boolean {
+  return "checks" in body && body.ttlMs === undefined;
 }
 
 const limiters = new WeakMap<BindingRoute, Limiter>();

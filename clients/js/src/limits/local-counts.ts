@@ -18,7 +18,7 @@ const PERIODS_MS = { day: DAY_MS, week: 7 * DAY_MS, month: 31 * DAY_MS, year: 36
 export interface LocalHold {
   /**
    * Corrects the counts to the real cost. Limits that it omits keep the counted amount. However, if the work has
-   * failed, metered limits and those that a reserved cost names default to 0.
+   * failed, those that a reserved cost names default to 0.
    * @returns An error that names the part of `cost` that is not billed, if there is one.
    */
   settle(cost: Cost | undefined, nowMs: number, hasFailed?: boolean): Error | undefined;
@@ -31,7 +31,6 @@ interface Counter {
   /** The hash of the limit's name, algorithm and window. */
   readonly limitId: number;
   readonly name: string | undefined;
-  readonly metered: boolean | undefined;
   /** Number of requests used. A token bucket stores requests times `windowMs`, so that refills are integers. */
   used: number;
   /** When a token bucket was last refilled. */
@@ -46,6 +45,7 @@ interface Counter {
 interface Claim {
   readonly check: Check;
   readonly limit: Limit;
+  readonly limitId: number;
   readonly windowMs: number;
   readonly cost: number;
   readonly claimedMs: number;
@@ -110,7 +110,10 @@ export class LocalCounts {
   ): { results: LimitResult[][]; hold: LocalHold } {
     this.#own.sweep(nowMs);
     this.#shared.sweep(nowMs);
-    const claims = checks.map(({ check, limits }) => limits.map((limit) => this.#claim(check, limit, nowMs, ttlMs)));
+    const zones = new Map<string, string[]>();
+    const claims = checks.map(({ check, limits }) =>
+      limits.map((limit) => this.#claim(check, limit, this.#hash(toLimitKey(check, limit, zones)), nowMs, ttlMs)),
+    );
     const all = claims.flat();
     const waitsMs = new Map(all.map((claim, index) => [claim, computeWaitMs(claim, all.slice(0, index), nowMs)]));
     if (all.every((claim) => waitsMs.get(claim) === 0)) for (const claim of all) add(claim, claim.cost, nowMs);
@@ -146,16 +149,15 @@ export class LocalCounts {
     return count !== undefined;
   }
 
-  /** Deletes an identifier's own unmetered counters, or only those of the limits with this name. */
+  /** Deletes an identifier's own counters, or only those of the limits with this name. */
   reset(check: Check, name?: string): void {
     const hash = this.#hashIdentifier(check);
-    const unmetered = this.#own.get(hash).filter(({ metered }) => !metered);
-    for (const count of unmetered) if (name === undefined || count.name === name) count.endMs = 0;
+    for (const count of this.#own.get(hash)) if (name === undefined || count.name === name) count.endMs = 0;
     this.#own.prune(hash, 0);
   }
 
   /** Finds or creates the counter of a check for one limit, and advances it to `nowMs`. */
-  #claim(check: Check, limit: Limit, nowMs: number, ttlMs: number): Claim {
+  #claim(check: Check, limit: Limit, limitId: number, nowMs: number, ttlMs: number): Claim {
     const isConcurrency = limit.algorithm === "concurrency";
     // A newer cluster may list a kind of window whose length this client does not know.
     const windowMs = isConcurrency ? ttlMs : (limit.windowMs ?? PERIODS_MS[limit.period!] ?? DAY_MS);
@@ -163,17 +165,16 @@ export class LocalCounts {
     const takesOneSlot = isConcurrency && typeof check.cost === "number" && check.cost > 0;
     const cost = takesOneSlot ? 1 : costForLimit(limit, check.cost, 1);
     const hash = this.#hashIdentifier(check);
-    const limitId = this.#hash(`${check.type ?? ""}\0${limit.name ?? ""}\0${windowKey(limit)}`);
     let count = this.#own.find(hash, limitId);
     if (count === undefined) {
       const slot = hash % SHARED_COUNTS;
       const shared = this.#shared.find(slot, limitId);
       // The identifier may have used the shared counter, so its own counter starts as a copy of it.
-      const { name, metered } = limit;
-      const start = { limitId, name, metered, used: 0, refilledMs: nowMs, startMs: nowMs, endMs: nowMs, ...shared };
+      const { name } = limit;
+      const start = { limitId, name, used: 0, refilledMs: nowMs, startMs: nowMs, endMs: nowMs, ...shared };
       count = this.#own.add(hash, start) ?? shared ?? this.#shared.add(slot, start);
     }
-    const claim = { check, limit, windowMs, cost, claimedMs: nowMs, count };
+    const claim = { check, limit, limitId, windowMs, cost, claimedMs: nowMs, count };
     if (count !== undefined) advance(claim, count, nowMs);
     return claim;
   }
@@ -183,9 +184,9 @@ export class LocalCounts {
    * @param snapshot The claim's counter, just after the claim was counted.
    */
   #settle(claim: Claim, snapshot: Counter, cost: Cost | undefined, nowMs: number): void {
-    const { check, limit, windowMs } = claim;
+    const { check, limit, limitId, windowMs } = claim;
     const real = limit.algorithm === "concurrency" ? 0 : costForLimit(limit, cost, claim.cost);
-    if (real > claim.cost) return add(this.#claim(check, limit, nowMs, windowMs), real - claim.cost, nowMs);
+    if (real > claim.cost) return add(this.#claim(check, limit, limitId, nowMs, windowMs), real - claim.cost, nowMs);
     if (!isStillCounted(claim, snapshot, nowMs)) return;
     advance(claim, claim.count!, nowMs);
     const refilled = isBucket(limit) ? (Math.max(0, nowMs - claim.claimedMs) * limit.requests) / windowMs : 0;
@@ -209,15 +210,28 @@ export class LocalCounts {
   }
 }
 
+/**
+ * Returns what identifies a limit's counter. A time zone is represented only by its position among those of the same
+ * call, so that a new zone continues a count, while two zones in one call keep two counts.
+ * @param zones The zones that the call has used so far, by identifier and limit.
+ */
+function toLimitKey({ type, identifier }: Check, limit: Limit, zones: Map<string, string[]>): string {
+  const { name, period, timeZone = "UTC" } = limit;
+  const key = `${type ?? ""}\0${name ?? ""}\0${windowKey(period ? { ...limit, timeZone: undefined } : limit)}`;
+  if (period === undefined) return key;
+  const used = [...(zones.get(`${key}\0${identifier}`) ?? []), timeZone];
+  zones.set(`${key}\0${identifier}`, used);
+  return `${key}\0${used.indexOf(timeZone)}`;
+}
+
 /** Returns the cost that a commit counts (docs/reference/counting.md, rule 13). */
 function computeActualCost(
-  checks: readonly { check: Check; limits: readonly Limit[] }[],
+  checks: readonly { check: Check }[],
   stated: Cost | undefined,
   hasFailed = false,
 ): Cost | undefined {
   const named = checks.flatMap(({ check }) => Object.keys(check.cost ?? {}));
-  const metered = checks.flatMap(({ limits }) => limits.filter((limit) => limit.metered).map(({ name }) => name));
-  const toWorkCost = (amount: number) => Object.fromEntries([...named, ...metered].map((name) => [name, amount]));
+  const toWorkCost = (amount: number) => Object.fromEntries(named.map((name) => [name, amount]));
   if (typeof stated === "number") return stated > 0 && named.length > 0 ? toWorkCost(stated) : stated;
   return hasFailed ? { ...toWorkCost(0), ...stated } : stated;
 }

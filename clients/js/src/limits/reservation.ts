@@ -88,7 +88,7 @@ export class Reservation {
    * If `work` throws, the recorded cost is committed, in which metered limits and those that the reserved `cost` names
    * count 0 by default. Other limits keep their reserved cost, so a failed call still counts as a request.
    *
-   * If the recorded cost names a limit that was not reserved, the rest of it is committed. If nothing remains, or the
+   * If {@link commit} would reject a name in the recorded cost, the rest of it is committed. If nothing remains, or the
    * cluster does not say which part it rejects, the commit has no cost. The console then shows what was not billed.
    *
    * With a handle from `client.reservation`, `work` is one run of a job. The reservation is confirmed first. If `work`
@@ -123,13 +123,14 @@ export class Reservation {
    * more, all of it is counted, even beyond the limit.
    *
    * `cost` is a number, or an object with a number for each limit name. Limits that it omits have
-   * their recorded cost, or else their reserved cost. A metered limit is billed only if it was reserved, if only with 0.
-   * If the reserved cost named limits, a number above 0 applies only to those and to metered limits.
+   * their recorded cost, or else their reserved cost. An object may name a metered limit that was not reserved, if only
+   * one of the checks has it. A number bills only the metered limits that were reserved, if only with 0. If the reserved
+   * cost named limits, a number above 0 applies only to those.
    *
    * @throws {TypeError} if `cost` is invalid.
    * @throws {TallykeepError} during an outage, or if the cluster rejects the commit: 409 `reservation_settled` after a
    * release or a commit with a different cost, 404 `unknown_reservation`, or 400 `unknown_limit` if `cost` names a limit
-   * that was not reserved. A number other than 0 gets a 400 if metered limits were reserved with different costs. A
+   * that it cannot bill. A number other than 0 gets a 400 if metered limits were reserved with different costs. A
    * handle that was made from the id `local` cannot bill, and throws `local_reservation`.
    */
   async commit(cost?: Cost): Promise<void> {
