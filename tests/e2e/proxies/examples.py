@@ -74,7 +74,7 @@ EXAMPLES = {
         port=8080,
         denial_body=rb'{"error":"Too Many Requests"}',
         fails_open=True,
-        change=("@outage {\n        return 204;", "@outage {\n        return 503;"),
+        change=("@outage {", "@outage { return 503;"),
         type="nginx",
     ),
     "caddy": Example(
@@ -90,7 +90,7 @@ EXAMPLES = {
         port=8088,
         denial_body=rb'{"allowed":false,.+}',
         fails_open=True,
-        change=("@outage {\n        return 204;", "@outage {\n        return 503;"),
+        change=("@outage {", "@outage { return 503;"),
         type="proxy",
         shows_remaining=False,
     ),

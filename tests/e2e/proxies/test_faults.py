@@ -101,10 +101,10 @@ def test_proxy_logs_the_cause_of_a_configuration_error(
     cause = nginx if uses_nginx else caddy if example is EXAMPLES["caddy"] else envoy
     assert f"`{cause}`" in (GUIDE / example.page).read_text()
     with running(example, setup, *(WITHOUT_TLS if mistake == "plain" else [])) as wrong:
-        # nginx treats an untrusted certificate as an outage, so it fails open and responds with
-        # 200.
-        status = 200 if uses_nginx and mistake == "ca" else 500
-        assert {send_request(wrong.address).status for _ in range(6)} == {status}
+        # nginx treats an untrusted certificate as an outage, so it counts locally.
+        expected = [*[200] * 5, 429] if uses_nginx and mistake == "ca" else [500] * 6
+        source = next(SOURCES)
+        assert [send_request(wrong.address, source=source).status for _ in range(6)] == expected
         wait_for(f"the log contains {cause}", lambda: cause in wrong.log.read_text())
 
 
@@ -165,6 +165,26 @@ def test_proxies_allow_exactly_the_limit_while_one_node_is_paused_or_killed(
             installed.run("status", "--wait-ready", "60s")
 
 
+@pytest.mark.parametrize("name", ["nginx", "traefik"])
+def test_nginx_counts_each_visitor_locally_during_an_outage(name: str, setup: Setup) -> None:
+    dead = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    with running(EXAMPLES[name], replace(setup, nodes=dead)) as proxy:
+        for source in (next(SOURCES), next(SOURCES)):
+            responses = [
+                # A visitor must not get a new count by naming another identifier.
+                send_request(
+                    proxy.address,
+                    headers={"Origin": "https://shop.example", "X-Identifier": f"forged-{sent}"},
+                    source=source,
+                )
+                for sent in range(7)
+            ]
+            assert [response.status for response in responses] == [*[200] * 5, 429, 429]
+            assert "Retry-After" not in responses[0].headers
+            assert responses[-1].headers["Retry-After"] == "12"
+            assert responses[-1].headers["Access-Control-Allow-Origin"] == "https://shop.example"
+
+
 def test_proxy_forwards_requests_during_a_cluster_outage_only_if_set_to_fail_open(
     proxies: dict[str, Proxy], installed: InstalledCluster, setup: Setup, client: Client
 ) -> None:
@@ -190,4 +210,7 @@ def test_proxy_forwards_requests_during_a_cluster_outage_only_if_set_to_fail_ope
     finally:
         installed.start(*installed.ids)
     for proxy in proxies.values():
-        wait_for("the limit applies again", lambda p=proxy: client(p.address).status == 429)
+        wait_for(
+            "the cluster's limit applies again",
+            lambda p=proxy: client(p.address).headers["X-RateLimit-Remaining"] == "0",
+        )
