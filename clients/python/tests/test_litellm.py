@@ -346,11 +346,54 @@ def test_token_estimate_is_at_least_the_prompt_tokens_plus_the_maximum_output_to
     assert estimate_max_tokens({**CALL, **arguments}) in range(tokens, tokens + 40)
 
 
-def test_token_estimate_is_none_for_non_text_calls_and_raises_if_output_size_is_unknown() -> None:
-    assert estimate_max_tokens({"call_type": "aget_responses", "model": "gpt-4o-mini"}) is None
-    assert estimate_max_tokens({"call_type": "aimage_generation", "model": "dall-e-3"}) is None
-    assert estimate_max_tokens({"call_type": "pass_through_endpoint", "name": "a file"}) is None
+@pytest.mark.parametrize(
+    "call",
+    [
+        {"call_type": "aget_responses", "model": "gpt-4o-mini"},
+        {"call_type": "afile_content"},
+        {"call_type": "list_batches"},
+        {"call_type": "acreate", "vector_store_id": "v", "file_id": "f"},
+        {"call_type": "aimage_generation", "model": "dall-e-3"},
+        {"call_type": "atranscription", "model": "whisper-1"},
+        {"call_type": "pass_through_endpoint", "route": "/openai/v1/files"},
+        {"call_type": "pass_through_endpoint", "route": "/langfuse/api/ingestion", "batch": []},
+        {"call_type": "allm_passthrough_route", "endpoint": "v1/models"},
+    ],
+    ids=str,
+)
+def test_token_estimate_is_none_for_a_free_call(call: dict[str, Any]) -> None:
+    assert estimate_max_tokens(call) is None
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        {"call_type": "acreate_batch"},
+        {"call_type": "acreate_run"},
+        {"call_type": "acreate_fine_tuning_job"},
+        {"call_type": "acreate_realtime_translation_client_secret"},
+        {"call_type": "acreate"},
+        {"call_type": "ainvented_later"},
+        {"call_type": "pass_through_endpoint", "route": "/cohere/v1/chat", "message": "hi"},
+        {"call_type": "pass_through_endpoint", "route": "/openai/files/../runs", "thread": {}},
+        {"call_type": "pass_through_endpoint", "route": "/milvus/../openai/x", "thread": {}},
+        {"call_type": "pass_through_endpoint", "route": "/openai/v1/responses", "websocket": True},
+        {"call_type": "allm_passthrough_route", "endpoint": "invoke", "json": {"inputText": "hi"}},
+        {"call_type": "allm_passthrough_route", "endpoint": "invoke", "content": b"{}"},
+    ],
+    ids=str,
+)
+def test_token_estimate_rejects_a_call_whose_usage_is_unbounded_or_unknown(
+    call: dict[str, Any],
+) -> None:
+    with pytest.raises(litellm.BadRequestError, match="cannot count"):
+        estimate_max_tokens(call)
+
+
+def test_token_estimate_counts_a_media_model_whose_price_is_unknown() -> None:
+    assert estimate_max_tokens({"call_type": "atranscription", "model": "own"}) == 1
+
+
+def test_token_estimate_raises_if_output_size_is_unknown() -> None:
     with pytest.raises(litellm.BadRequestError, match="set max_tokens"):
         estimate_max_tokens({"model": "hosted_vllm/own", "messages": MESSAGES})
-    with pytest.raises(litellm.BadRequestError, match="not allow batches"):
-        estimate_max_tokens({"call_type": "acreate_batch"})

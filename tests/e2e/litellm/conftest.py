@@ -21,6 +21,9 @@ from tallykeep_testing.installed import InstalledCluster, installed_cluster
 from tallykeep_testing.ports import free_ports
 from tallykeep_testing.wait import wait_for
 
+# Without this setting, LiteLLM downloads its price list when it is imported.
+os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
+
 MODELS = {
     "gpt": "openai/gpt-4o-mini",
     "claude": "anthropic/claude-haiku-4-5",
@@ -47,9 +50,17 @@ def node() -> Iterator[InstalledCluster]:
 
 
 @pytest.fixture(scope="session")
+def url(node: InstalledCluster) -> str:
+    return run_command(node, "tokens create")
+
+
+@pytest.fixture(scope="session")
 def provider() -> Iterator[Provider]:
-    with Provider() as server:
+    with Provider() as server, pytest.MonkeyPatch.context() as patch:
         threading.Thread(target=server.serve_forever, daemon=True).start()
+        # A call that ignores `api_base` must end here, and not at a real provider.
+        patch.setenv("https_proxy", f"http://127.0.0.1:{server.server_port}")
+        patch.setenv("no_proxy", "127.0.0.1,localhost")
         yield server
         server.is_closed.set()
         server.stop_streams.set()
@@ -57,9 +68,7 @@ def provider() -> Iterator[Provider]:
 
 
 @pytest.fixture(scope="session")
-def proxy(
-    node: InstalledCluster, provider: Provider, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[str]:
+def proxy(url: str, provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Starts the proxy, and yields its address."""
     folder = tmp_path_factory.mktemp("proxy")
     base = f"http://127.0.0.1:{provider.server_port}"
@@ -85,8 +94,7 @@ def proxy(
     (folder / "budgets.py").write_text(module)
     shutil.copy(Path(__file__).with_name("hooks.py"), folder)
     environment = os.environ | {
-        "TALLYKEEP_URL": run_command(node, "tokens create"),
-        "LITELLM_LOCAL_MODEL_COST_MAP": "True",
+        "TALLYKEEP_URL": url,
         # LiteLLM's pass-through routes ignore the model list. Send them to the fake provider too.
         **{f"{name}_API_BASE": base for name in ("OPENAI", "ANTHROPIC", "GEMINI")},
         **{f"{name}_API_KEY": "none" for name in ("OPENAI", "ANTHROPIC", "GEMINI")},

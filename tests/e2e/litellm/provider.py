@@ -106,6 +106,10 @@ def count(_: Json) -> Responses:
     return {"input_tokens": TOKENS}, []
 
 
+def other(_: Json) -> Responses:
+    return HEAD, []
+
+
 # Maps a substring of the request path to the function that builds its response.
 BUILDERS = {
     "count_tokens": count,
@@ -117,6 +121,7 @@ BUILDERS = {
     "embeddings": embeddings,
     "images": images,
     "moderations": moderations,
+    "": other,
 }
 
 
@@ -133,6 +138,9 @@ class Provider(ThreadingHTTPServer):
 
 class Handler(BaseHTTPRequestHandler):
     server: Provider
+
+    def do_GET(self) -> None:
+        self.send(200, HEAD)
 
     def do_POST(self) -> None:
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()

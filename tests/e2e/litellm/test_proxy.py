@@ -10,6 +10,7 @@ import secrets
 import ssl
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
@@ -83,12 +84,14 @@ class Caller:
         self.identifier = hashlib.sha256(self._key.encode()).hexdigest()
 
     def begin(
-        self, path: str, body: Json, headers: Mapping[str, str] | None = None
+        self, path: str, body: Json | None, headers: Mapping[str, str] | None = None
     ) -> HTTPConnection:
+        """Sends a POST, or a GET if `body` is None."""
         connection = HTTPConnection(self._proxy, timeout=120)
         own = {"Authorization": f"Bearer {self._key}", "x-goog-api-key": self._key}
         own["Content-Type"] = "application/json"
-        connection.request("POST", path, json.dumps(body), {**own, **(headers or {})})
+        method, text = ("GET", None) if body is None else ("POST", json.dumps(body))
+        connection.request(method, path, text, {**own, **(headers or {})})
         return connection
 
     def post(self, path: str, body: Json, headers: Mapping[str, str] | None = None) -> int:
@@ -378,6 +381,13 @@ def test_token_budget_rejects_websocket_sessions(caller: Caller, path: str) -> N
         socket.recv(60)
 
 
+@pytest.mark.parametrize("path", ["/openai/v1/models", "/openai/v1/threads/t/runs"])
+def test_reading_a_pass_through_route_is_free(caller: Caller, path: str) -> None:
+    with closing(caller.begin(path, None)) as connection:
+        assert connection.getresponse().status == 200
+    assert caller.read_counts() == {"tokens": 0, "calls": 0, "slots": 0}
+
+
 def test_openai_background_mode_call_is_charged_its_reserved_tokens(caller: Caller) -> None:
     path, body = request("responses gpt")
     assert caller.post(path, body | {"background": True}) == 200
@@ -396,6 +406,16 @@ def test_openai_background_mode_call_is_charged_its_reserved_tokens(caller: Call
         ("/openai/v1/batches", {"input_file_id": "f"}),
         ("/anthropic/v1/messages/batches", {"requests": [{"params": request("chat gpt")[1]}]}),
         ("/v1/batches", {"input_file_id": "f", "endpoint": CHAT, "completion_window": "24h"}),
+        ("/v1/threads/t/runs", {"assistant_id": "a", "custom_llm_provider": "openai"}),
+        ("/v1/evals/e/runs", {"model": "gpt", "data_source": {"type": "completions"}}),
+        ("/v1/realtime/transcription_sessions", {"model": "gpt"}),
+        ("/openai/v1/threads/t/runs", {"assistant_id": "a"}),
+        ("/openai/v1/threads/t/runs/r/submit_tool_outputs", {"tool_outputs": []}),
+        ("/openai/v1/evals/e/runs", {"data_source": {"type": "completions"}}),
+        ("/openai/v1/fine_tuning/jobs", {"model": "gpt-4o-mini", "training_file": "f"}),
+        ("/openai/v1/responses", {"model": "gpt-4o-mini", "conversation": "c"}),
+        ("/openai/v1/invented", {"question": "hi"}),
+        ("/gemini/v1beta/models/gemini-embedding-001:asyncBatchEmbedContent", {"batch": {}}),
     ],
 )
 def test_request_with_unbounded_token_usage_is_rejected(
@@ -415,6 +435,10 @@ def test_request_with_unbounded_token_usage_is_rejected(
         ("/v1/messages/count_tokens", request("messages gpt", LONG)[1]),
         ("/anthropic/v1/messages/count_tokens", request("messages claude-haiku-4-5", LONG)[1]),
         ("/utils/token_counter", {"model": "gpt", "prompt": LONG}),
+        ("/openai/v1/vector_stores", {"name": "manuals"}),
+        ("/openai/v1/threads/t/messages", {"role": "user", "content": LONG}),
+        ("/openai/v1/threads/t/runs/r/cancel", {}),
+        ("/v1/vector_stores", {"name": "manuals"}),
     ],
     ids=lambda value: str(value)[:30],
 )

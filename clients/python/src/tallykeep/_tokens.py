@@ -37,16 +37,21 @@ _BOUNDS = {
 PASS_THROUGH = ("pass_through_endpoint", "allm_passthrough_route")
 # Call types that are billed in tokens by some models, and in seconds, characters, pages or images
 # by others.
-_MEDIA = ("aimage_generation", "aimage_edit", "aspeech", "atranscription", "arerank", "aocr")
-# Call types whose prompts are not in their arguments, but in a file or in later messages.
-_UNBOUNDED = (
-    "acreate_batch",
-    "_arealtime",
-    "_aresponses_websocket",
-    "acreate_realtime_client_secret",
-    "arealtime_calls",
+_MEDIA = re.compile(
+    r"a?(image_(generation|edit|variation)|video_(generation|remix|edit|extension)"
+    r"|speech|transcription|rerank|ocr)"
 )
-_NO_BOUND = "a token budget does not allow batches or realtime sessions"
+# Call types that spend no tokens. A RAG `query` makes a completion, which is counted by itself. All
+# types that this file does not name are rejected, so that a new one cannot bypass the budget.
+_FREE = re.compile(
+    r"a?((get|list|retrieve|delete|cancel|update)(_\w+)?|(file|vector_store)_\w+"
+    r"|video_(status|content|list|get_character|create_character)"
+    r"|create_(file|container|sandbox|skill|agent|eval)|upload_container_file|(async_)?endpoint_func"
+    r"|moderation|search|query|run_code|code_interpreter_tool|call_mcp_tool)"
+)
+# LiteLLM's functions that create an interaction, an agent, a vector store and a file in one all
+# have the call type `create`. These arguments identify the free ones.
+_FREE_CREATIONS = ("name", "vector_store_id", "file_ids")
 
 # The same categories, for pass-through routes. A route that contains `?` or `;` never matches,
 # because the provider could interpret it as a different route.
@@ -59,7 +64,22 @@ _ROUTE_BOUNDS = {
     "/interactions": _GOOGLE,
     "/converse": ("inferenceConfig.maxTokens",),
 }
-_SESSION_ROUTE = re.compile(r"/realtime|/live$|BidiGenerate")
+_SESSION_ROUTE = re.compile(r"/realtime|/live\b|BidiGenerate")
+# Routes that store what they receive, and services that do not bill tokens. LiteLLM replaces some
+# ids with a placeholder, such as `{thread_id}`.
+_STORAGE_ROUTE = re.compile(
+    r"[\w/.:@{}-]*/(files|uploads(/[\w{}-]+/complete)?|threads(/[\w{}-]+/messages)?|skills"
+    r"|(assistants|evals|vector_stores|conversations)(/[\w{}-]+)?|containers|file_batches|items"
+    r"|search|cancel)"
+)
+_SERVICE_ROUTE = re.compile(
+    r"/((eu\.)?assemblyai|azure_speech|comprehendmedical|deepgram|langfuse|milvus|opensearch"
+    r"|transcribe)(/[\w:@-][\w.:@-]*)*/?"
+)
+# Fields that start a job, whose prompts are elsewhere and whose usage is not in the response.
+_JOBS = ("input_file_id", "batch", "assistant_id", "data_source", "training_file")
+# Fields that LiteLLM and `TokenBudget` add to the body of a pass-through request.
+_ADDED_FIELD = re.compile(r"_?litellm_\w+|metadata|model_info|route|call_type|websocket")
 
 _INPUTS = ("messages", "prompt", "input", "contents")
 _PROMPTS = (
@@ -84,11 +104,14 @@ def estimate_max_tokens(call: Call) -> int | None:
     possible outputs. Returns ``None`` if the call costs no tokens.
 
     Raises:
-        litellm.BadRequestError: the call's usage has no upper bound.
+        litellm.BadRequestError: the call's usage has no upper bound, or its type is unknown.
     """
     call_type = call.get("call_type", "acompletion")
-    if call_type in _UNBOUNDED:
-        raise bad_request(call, _NO_BOUND)
+    if call_type in ("create", "acreate"):
+        if call.get("input") is not None:
+            call_type = "acreate_interaction"
+        elif _get_values(call, _FREE_CREATIONS):
+            return None
     if _as_mapping(call.get("extra_body")).get("stream") and not call.get("stream"):
         # LiteLLM would fail to parse a response that the provider still bills.
         raise bad_request(call, "stream cannot be in extra_body")
@@ -98,7 +121,11 @@ def estimate_max_tokens(call: Call) -> int | None:
         return _pass_through_tokens(call)
     if call_type == "aembedding":
         return _prompt_tokens(call)
-    return _media_tokens(call) if call_type in _MEDIA else None
+    if _MEDIA.fullmatch(call_type):
+        return _media_tokens(call)
+    if _FREE.fullmatch(call_type):
+        return None
+    raise uncountable(call, call_type)
 
 
 def used_tokens(response: Any) -> int | None:
@@ -144,28 +171,45 @@ def bad_request(call: Call, message: str) -> Exception:
     return error
 
 
+def uncountable(call: Call, name: str) -> Exception:
+    """Creates the error for a call type or route whose usage has no known bound."""
+    kinds = "blocking calls, batches, runs, fine-tuning or realtime sessions"
+    return bad_request(call, f"a token budget cannot count {name}: it does not allow {kinds}")
+
+
 def _pass_through_tokens(call: Call) -> int | None:
     route = str(call.get("route") or call.get("endpoint"))
+    has_body = _has_body(call)
     if in_route := re.search(r"/models/([^/:]+):", route):
         call = {**call, "model": in_route[1]}
-    if _FREE_ROUTE.fullmatch(route):
+    if _FREE_ROUTE.fullmatch(route) or _SERVICE_ROUTE.fullmatch(route):
         return None
+    if _SESSION_ROUTE.search(route) or call.get("websocket") or _get_values(call, _JOBS):
+        raise uncountable(call, route)
     if _MEDIA_ROUTE.fullmatch(route):
         return _media_tokens(call)
     if _EMBEDDING_ROUTE.fullmatch(route):
         return _prompt_tokens(call)
-    if _SESSION_ROUTE.search(route) or _get_values(call, ("input_file_id", "requests", "batch")):
-        raise bad_request(call, _NO_BOUND)
-    if not _get_values(call, _INPUTS):
+    if _get_values(call, _INPUTS) and not _get_values(call, ("requests",)):
+        bounds = next((of for part, of in _ROUTE_BOUNDS.items() if part in route), _CHAT)
+        return _prompt_tokens(call) + _output_tokens(call, bounds)
+    if _STORAGE_ROUTE.fullmatch(route) or not has_body:
         return None
-    bounds = next((of for part, of in _ROUTE_BOUNDS.items() if part in route), _CHAT)
-    return _prompt_tokens(call) + _output_tokens(call, bounds)
+    raise uncountable(call, route)
+
+
+def _has_body(call: Call) -> bool:
+    """Returns false for a read, a deletion or an upload. LiteLLM does not tell hooks the method."""
+    if call["call_type"] == "allm_passthrough_route":
+        return any(call.get(name) for name in ("data", "json", "content"))
+    return not all(_ADDED_FIELD.fullmatch(name) for name in call)
 
 
 def _media_tokens(call: Call) -> int | None:
-    prices = [name for name, price in _model_info(call).items() if price]
-    if not any(re.search("cost_per.*_token$", name) for name in prices):
-        return None
+    prices = [name for name, price in _model_info(call).items() if price and "cost_per" in name]
+    if not any(name.endswith("_token") for name in prices):
+        # A model without a price may report tokens. LiteLLM no longer lists the price of DALL-E.
+        return None if prices or "dall-e" in _model_name(call) else 1
     return max(1, _prompt_tokens(call) + (_max_output_tokens(call) or 0) * _count_choices(call))
 
 

@@ -13,9 +13,18 @@ import litellm
 from litellm.integrations.custom_logger import CustomLogger
 
 from ._async_client import AsyncClient
+from ._litellm_guards import install_guards
 from ._options import check_options
 from ._reservation import AsyncReservation
-from ._tokens import PASS_THROUGH, Call, bad_request, estimate_max_tokens, hides_usage, used_tokens
+from ._tokens import (
+    PASS_THROUGH,
+    Call,
+    bad_request,
+    estimate_max_tokens,
+    hides_usage,
+    uncountable,
+    used_tokens,
+)
 from .results import Duration, Limit
 
 __all__ = ["Call", "TokenBudget", "estimate_max_tokens", "identify_payer"]
@@ -28,7 +37,7 @@ _REPORT_S = 3
 # Statuses of calls that were abandoned, although the model may have continued.
 _ABANDONED_STATUSES = (408, 499, 504)
 # Call types for which LiteLLM runs only the logging hooks at the end, as for streams.
-_ONLY_LOGGED = (*PASS_THROUGH, "acreate_interaction")
+_ONLY_LOGGED = (*PASS_THROUGH, "acreate_interaction", "acreate", "aimage_variation")
 # Errors that mean that the provider rejected the call without processing it.
 _REJECTIONS = ("RateLimitError", "InternalServerError", "ServiceUnavailableError")
 
@@ -117,6 +126,7 @@ class TokenBudget(CustomLogger):
                 failed ones, unless they are metered.
             identifier: returns who pays for a call.
             tokens: returns a call's maximum number of tokens, or ``None`` to not count the call.
+                A blocking call, or the run of an assistant, is allowed only if it returns ``None``.
             ttl_ms: how long a reservation lasts: 1 to 86,400,000 (a day). After that, the reserved
                 tokens stay counted. The proxy renews it while the request runs. Elsewhere, it must
                 exceed the longest call, because LiteLLM does not report an abandoned call.
@@ -152,7 +162,8 @@ class TokenBudget(CustomLogger):
             key = {"user_api_key_hash": user_api_key_dict.api_key}
             own: dict[str, Any] = {"metadata": key, "litellm_metadata": key, "model_info": None}
             own |= {"route": user_api_key_dict.request_route, "call_type": call_type}
-            call = {**data, **own}
+            # LiteLLM creates the details of a WebSocket only after this hook.
+            call = {**data, **own, "websocket": details is None}
             request.hides_usage = hides_usage(call)
             await self._reserve(request, call)
 
@@ -165,6 +176,8 @@ class TokenBudget(CustomLogger):
             litellm.BadRequestError: see :func:`estimate_max_tokens` and :func:`identify_payer`.
             TallykeepError: see :meth:`tallykeep.AsyncClient.reserve`.
         """
+        if call_type in ("completion", "responses"):
+            return  # `_require_free` has already admitted this blocking call.
         log, before = kwargs["litellm_logging_obj"], _latest.get() or {}
         details = log.model_call_details
         # A translated call gets its own details only if the original call uses Google's API.
@@ -307,6 +320,16 @@ class TokenBudget(CustomLogger):
             task = asyncio.create_task(close())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
+
+
+def _require_free(call: Call) -> None:
+    """Rejects a call for which no budget can reserve, unless it costs no tokens."""
+    for callback in litellm.callbacks:
+        if isinstance(callback, TokenBudget) and callback._tokens(call) is not None:
+            raise uncountable(call, call["call_type"])
+
+
+install_guards(_require_free)
 
 
 def _task_id() -> int:
