@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from conftest import Connect
-from tallykeep import Check, Limit, _fallback, _policies
+from tallykeep import Check, Limit, OutageError, RequestError, _fallback, _policies, network_of
 from tallykeep_testing.fake import ALLOWED, ReceivedRequest, Reply, grant, list_items
-from tallykeep_testing.fixtures import Nodes
+from tallykeep_testing.fixtures import Nodes, unique_name
+from tallykeep_testing.installed import InstalledCluster
 from tallykeep_testing.ports import dead_endpoint
-from test_billing import RATE, metered_limit
+from test_billing import RATE, metered_limit, put_policy
 from test_fallback import FAULTS, HOUR_MS, LIMIT
 
 # The client must not rely on the cluster listing 0 requests.
@@ -101,6 +102,28 @@ def test_only_a_plain_check_with_its_own_limits_and_a_type_is_strict(
     assert not any(b"strict" in request.body for request in node.requests)
 
 
+def test_own_limits_under_a_metered_policy_raise_and_unreserved_usage_is_billed(
+    connect: Connect, cluster: InstalledCluster
+) -> None:
+    limits = [metered_limit("input", 900), metered_limit("output", 900)]
+    put_policy(cluster, type := unique_name(), {"limits": limits})
+    url = cluster.create_token("check", "billing", options=["--connection-string"])
+    client = connect(url, timeout_s=60)
+    _, reservation = client.reserve("a", type, cost={"output": 500})
+    reservation.commit({"input": 20, "output": 30})
+    periods = client.query_usage("a", type)["periods"]
+    assert {one["limit"]: one["total"] for one in periods} == {"input": 20, "output": 30}
+
+    def check_all(*arguments: Any, **options: Any) -> None:
+        client.check_all([Check(*arguments, **options)])
+
+    for call in (client.check, client.reserve, client.charge, check_all):
+        for cost in (0, 1, 2):
+            with pytest.raises(RequestError) as raised:
+                call("a", type, **LIMIT, cost=cost)
+            assert raised.value.code == "metered_policy"
+
+
 @pytest.mark.parametrize("source", ["policy", "own limits", "reservation", "stage"])
 def test_block_that_the_client_has_seen_denies_own_limits_until_it_expires(
     connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, source: str
@@ -161,6 +184,24 @@ def test_client_caches_a_bounded_number_of_blocks_which_the_fallback_allow_ignor
     assert not any(client.check(name, "t", **LIMIT) for name in "abc")
     node.handler = FULL
     assert [client.check(name, "t", **LIMIT).allowed for name in "abc"] == allowed
+
+
+@pytest.mark.parametrize("address", ["::ffff:192.0.2.4", "2001:db8::7", "2001:db8::/64"])
+def test_reset_of_an_address_clears_its_network_and_returns_whether_there_was_a_count(
+    connect: Connect, cluster: InstalledCluster, address: str
+) -> None:
+    names, type = [address, network_of(address.partition("/")[0])], unique_name()
+    offline = connect([dead_endpoint()])
+    assert all(offline.check(name, type, **LIMIT, cost=3) for name in [*names, "unknown"])
+    for name in (address, "not an address"):
+        with pytest.raises(OutageError):
+            offline.reset(name, type)
+    assert [offline.check(name, type, **LIMIT).allowed for name in [*names, "unknown"]] == [1, 1, 0]
+
+    client = connect(cluster.url, timeout_s=60)
+    assert client.check(names[1], type, **LIMIT, cost=3)
+    assert [client.reset(address, type) for _ in range(2)] == [True, False]
+    assert client.check(names[1], type, **LIMIT)
 
 
 def test_local_count_continues_in_a_new_time_zone_but_two_zones_in_a_check_keep_two_counts(
