@@ -139,7 +139,7 @@ def test_token_with_billing_scope_can_read_the_usage_log_feed(
     cursor = None
     for name in ("first", "second"):
         client.grant(name, type, limit="tokens", id="paid", amount=1)
-        page = client.read_feed(type=type, cursor=cursor, wait_ms=30_000)
+        page = client.read_feed(type=type, action="grant", cursor=cursor, wait_ms=30_000)
         assert [(entry.entry.action, entry.entry.user_id) for entry in page.entries] == [
             ("grant", name)
         ]
@@ -175,7 +175,7 @@ def test_token_with_billing_scope_can_change_the_plan_and_billing_period_of_a_cu
     assert (terms["plan"], terms["limits"][0]["requests"]) == ("pro", 50)
     assert terms == client.get_terms(name, type)
     assert client.check(name, type, cost=50).reset_time_ms == terms["pendingPlan"]["time"]
-    page = client.query(type=type, order="asc")
+    page = client.query(type=type, user_id=name, order="asc")
     assert [entry.action for entry in page.entries] == ["terms", "low_balance"]
 
     period = {"anchorTime": now_ms() // 1000 * 1000 - DAY_MS, "timeZone": "Asia/Tokyo"}

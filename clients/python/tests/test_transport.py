@@ -436,7 +436,7 @@ def test_reservation_commit_is_retried_across_nodes_until_one_responds(
 def test_exception_in_the_with_block_of_a_reservation_propagates_even_if_the_commit_fails(
     connect: Connect,
 ) -> None:
-    reservation = connect([dead_endpoint()], timeout_s=0.1).reservation("r-1")
+    reservation = connect([dead_endpoint()], timeout_s=0.1, fallback="allow").reservation("r-1")
     with pytest.raises(ZeroDivisionError), reservation:
         _ = 1 / 0
 
