@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::billing::post;
-use crate::support::{Api, Setup, TestCluster, wait_until};
+use crate::support::{Api, Response, Setup, TestCluster, wait_until};
 
 /// Returns the denial's reason, if any, for each way to send a check with its own limit.
 async fn collect_reasons(api: &Api, identifier: &str) -> Vec<Value> {
@@ -83,4 +83,62 @@ async fn block_without_a_policy_is_rejected_until_the_cluster_has_switched() {
     cluster.command_ok("policy put api 5/1h").await;
     cluster.command_ok("terms block api acme").await;
     assert_eq!(collect_reasons(api, "acme").await, [const { Value::Null }; 7]);
+}
+
+/// Addresses as logs show them, each with the identifier that the middleware counts.
+const ADDRESSES: [(&str, &str); 2] =
+    [("::ffff:192.0.2.4", "192.0.2.4"), ("2001:db8:4::7", "2001:db8:4:0::/64")];
+
+async fn post_as(api: &Api, path: &str, identifier: &str, mut body: Value) -> Response {
+    (body["type"], body["identifier"]) = (json!("api"), json!(identifier));
+    api.post(1, path, body.to_string()).await
+}
+
+async fn is_allowed(api: &Api, identifier: &str) -> bool {
+    post_as(api, "/check", identifier, json!({})).await.status == 200
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocking_and_unblocking_an_address_also_applies_to_its_network() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    cluster.command_ok("policy put api 100/1h").await;
+    for (address, network) in ADDRESSES {
+        // A rejected change blocks neither.
+        let change = json!({"block": {}, "plan": "missing"});
+        post_as(api, "/terms", address, change).await.problem(400, "unknown_plan");
+        assert!(is_allowed(api, network).await);
+
+        let (code, _, stderr) = cluster.command(&format!("terms block api {address}")).await;
+        assert!(code == Some(0) && stderr.contains(network), "{stderr}");
+        assert!(!is_allowed(api, address).await && !is_allowed(api, network).await);
+        cluster.command_ok(&format!("terms remove api {address} --block")).await;
+        assert!(is_allowed(api, address).await && is_allowed(api, network).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reset_of_an_address_also_applies_to_its_network_unless_it_has_the_form_of_the_guide() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    cluster.command_ok("policy put api 1/1h").await;
+    for (address, network) in ADDRESSES {
+        assert!(is_allowed(api, network).await);
+        let object = format!("api:{network}").replace(':', "%3A").replace('/', "%2F");
+        let path = format!("/do/RATE_LIMITER/name/{object}/reset");
+        assert_eq!(post_as(api, &path, address, json!({})).await.status, 200);
+        let with_config = json!({"config": {"requests": 1, "windowMs": 1}});
+        assert_eq!(
+            post_as(api, "/reset", address, with_config).await.header("x-ratelimit-existed"),
+            "false"
+        );
+        assert!(!is_allowed(api, network).await);
+
+        assert!(is_allowed(api, address).await);
+        for existed in ["true", "false"] {
+            let reset = post_as(api, "/reset", address, json!({})).await;
+            assert_eq!(reset.header("x-ratelimit-existed"), existed);
+        }
+        assert!(is_allowed(api, address).await && is_allowed(api, network).await);
+    }
 }

@@ -14,4 +14,5 @@ mod policies;
 mod reservations;
 mod soft;
 mod terms;
+mod unbilled;
 mod usage;

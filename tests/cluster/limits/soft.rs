@@ -118,21 +118,26 @@ async fn capped_limit_is_reported_like_a_hard_one_with_its_cap_and_overage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fallback_is_told_to_enforce_the_larger_of_the_allowance_and_the_cap() {
+async fn fallback_is_told_to_serve_a_soft_limit_only_while_no_identifier_can_have_a_cap() {
     let cluster = TestCluster::start_single().await;
-    cluster.command_ok("policy put api tokens=10/year,metered,soft").await;
-    cluster.command_ok("plans put api pro tokens=100,overage=50").await;
+    cluster.command_ok("policy put api tokens=10/year,metered,soft,alert=80%").await;
+    cluster.command_ok("plans put api pro tokens=100").await;
     cluster.command_ok("terms plan api planned pro").await;
-    cluster.command_ok("terms override api capped tokens=overage=500").await;
-    let checks = ["planned", "capped"].map(|name| json!({"type": "api", "identifier": name}));
-    let response =
-        cluster.api().post(1, "/check/batch", json!({"checks": checks}).to_string()).await.json();
-    let listed =
-        response["policies"].as_array().unwrap().iter().filter(|one| one["limits"].is_array());
-    let limits = listed.map(|one| {
-        (one["limits"][0]["requests"].as_u64().unwrap(), one["limits"][0]["soft"] == true)
-    });
-    assert_eq!(Vec::from_iter(limits), [(10, true), (100, false), (500, false)], "{response}");
+    let (served, denied) = (json!([[10, true], [100, true]]), json!([[0, null], [0, null]]));
+    for (command, expected) in [
+        ("terms override api other tokens=20", &served),
+        ("terms override api other tokens=overage=500", &denied),
+        ("terms remove api other --cap tokens", &served),
+        ("plans put api free tokens=hard", &denied),
+    ] {
+        cluster.command_ok(command).await;
+        let body = json!({"checks": [{"type": "api", "identifier": "planned"}]});
+        let response = cluster.api().post(1, "/check/batch", body.to_string()).await.json();
+        let policies = response["policies"].as_array().unwrap().iter();
+        let limits = policies.filter_map(|one| one["limits"].get(0));
+        let listed = Vec::from_iter(limits.map(|limit| json!([limit["requests"], limit["soft"]])));
+        assert_eq!(&json!(listed), expected, "{command}: {response}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
