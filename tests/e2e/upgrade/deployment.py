@@ -64,10 +64,11 @@ class Deployment:
         }
         return release.run(line, access, codes)
 
-    def fetch(self, node, path, method="GET"):
+    def fetch(self, node, path, method="GET", body=None):
         headers = {"Authorization": f"Bearer {self._token}"}
         url = self.cluster.endpoints[node - 1] + path
-        request = urllib.request.Request(url, headers=headers, method=method)
+        data = body and json.dumps(body).encode()
+        request = urllib.request.Request(url, data, headers=headers, method=method)
         with urllib.request.urlopen(request, timeout=TIMEOUT_S, context=self._tls) as response:
             return response.read().decode()
 

@@ -3,8 +3,8 @@
 # Builds the previous minor release and its clients from the repository's history, once. scripts/suite.sh sources this
 # file. If TALLYKEEP_OLD_BIN is set, only the clients are built.
 
-# Release 0.4.0.
-commit=a9c4e00a
+# Release 0.5.0.
+commit=d48e00f0
 export TALLYKEEP_OLD_SOURCES=$target/previous/$commit
 
 if [ ! -e "$TALLYKEEP_OLD_SOURCES/installed" ]; then

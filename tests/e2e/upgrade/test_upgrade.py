@@ -24,9 +24,12 @@ CAPS = [
     "plans put models capped tokens=100,soft,overage=50",
     "terms override models acme tokens=overage=400",
 ]
-CHECKS_WITH_OWN_LIMITS = [
-    "check mallory --type {type} --limit 1000/1h",
-    "check mallory --type {type} --limit 1000/1h --binding RATE_LIMITER --object shared",
+# The first has the form of the Durable Objects guide only if the old command sends it.
+FREE_REQUESTS = [
+    "check freeloader --type models --limit 1000/1h",
+    "check freeloader --type models --limit 1000/1h --cost 2",
+    "charge freeloader --type models --limit 1000/1h",
+    "reserve freeloader --type models --limit 1000/1h",
 ]
 # Both releases must print the same output for these commands.
 INSPECTIONS = [
@@ -94,7 +97,9 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     check_confirmation(site, expired_job)
     check_earlier_cap(site)
     check_caps(site, sellers)
-    check_blocks(site)
+    check_own_limits(site)
+    check_new_rules(site)
+    check_fallback_limits(site)
     site.assert_equal_state()
     check_restore(site, NEW, "old.tar")
     check_restore(site, OLD, "new.tar")
@@ -111,7 +116,9 @@ def open_shop(site, sellers):
     for seller in sellers:
         sign_up(site, seller.name, "pro", credits=20)
     sign_up(site, "acme", "pro", credits=1000)
-    site.run(OLD, "terms block models mallory")
+    site.run(OLD, "terms block signup mallory")
+    site.run(OLD, "policy put metering open=0/month,metered,soft capped=0/month,metered,soft")
+    site.run(OLD, "terms override metering thrifty capped=overage=30")
     site.run(OLD, "terms override models thrifty tokens=50,soft,overage=30")
     assert sellers[0].call("check", "acme", 400) == "allowed"
     assert close_period(site, "acme") == (100, 300, 0)
@@ -177,9 +184,7 @@ def cause_faults(site, load, node):
 
 def check_before_switch(site, stage):
     assert site.read_versions() == {site.old_version}
-    check_blocks_wait_for_switch(site)
-    for node in VOTERS:
-        site.run(NEW, "terms remove models thrifty --cap tokens", codes=(4,), node=node)
+    check_old_rules(site, stage)
     for line in INSPECTIONS:
         assert site.run(OLD, line).stdout == site.run(NEW, line).stdout, line
     for node in site.releases:
@@ -190,24 +195,66 @@ def check_before_switch(site, stage):
     site.assert_equal_state()
 
 
-def check_blocks_wait_for_switch(site):
+def check_old_rules(site, stage):
+    """Until the switch, every node applies the rules of the old release."""
     for node in VOTERS:
-        error = site.run(NEW, "terms block signup mallory", codes=(4,), node=node).stderr
-        assert ("not_found" if site.releases[node] is OLD else "not_yet_supported") in error
-        for line in CHECKS_WITH_OWN_LIMITS:
-            site.run(NEW, line.format(type="models"), node=node)
+        for line in FREE_REQUESTS:
+            site.run(NEW, line, node=node)
+        assert exercise_rules(site, f"{stage}-{node}", node) == {
+            "is_unreserved_limit_billed": False,
+            "is_day_continued": False,
+            "actions": [],
+        }
 
 
-def check_blocks(site):
-    """A block from before the upgrade now stops these checks, and so does one without a policy."""
-    site.run(OLD, "terms block signup mallory")
+def check_new_rules(site):
+    assert exercise_rules(site, "switched", 1) == {
+        "is_unreserved_limit_billed": True,
+        "is_day_continued": True,
+        "actions": ["low_balance", "policy"],
+    }
     for release in (OLD, NEW):
-        assert "mallory" in site.run(release, "terms list signup").stdout
-        for line in CHECKS_WITH_OWN_LIMITS:
-            for type in ("models", "signup"):
-                assert "blocked" in site.run(release, line.format(type=type), codes=(1,)).stdout
-    site.run(OLD, "terms remove models mallory --block")
-    site.run(OLD, CHECKS_WITH_OWN_LIMITS[0].format(type="models"))
+        denial = site.run(release, "check mallory --type signup --limit 5/1h", codes=(1,))
+        assert "blocked" in denial.stdout
+
+
+def exercise_rules(site, type, node):
+    """Sends the requests whose effects depend on the command version, under a new policy."""
+
+    def run(line, codes=(0,)):
+        return site.run(NEW, line, codes, node)
+
+    run(f"policy put {type} input=250/year,metered,alert-remaining=200 output=9/year,metered")
+    run(f"check acme --type {type} --cost input=300", codes=(1,))
+    job = json.loads(run(f"reserve acme --type {type} --cost output=1 --json").stdout)
+    commit = run(f"reservation commit {job['reservation']} --cost input=1", codes=(0, 4))
+    daily = f"check acme --type daily-{type} --limit 1/year,timezone=Europe/"
+    run(f"{daily}Berlin")
+    second = run(f"{daily}Paris", codes=(0, 1))
+    entries = json.loads(run(f"query --binding tallykeep.usage --type {type} --json").stdout)
+    return {
+        "is_unreserved_limit_billed": commit.returncode == 0,
+        "is_day_continued": second.returncode == 1,
+        "actions": [entry["action"] for entry in entries["entries"]],
+    }
+
+
+def check_own_limits(site):
+    """A metered type now rejects them, except in the requests of the Durable Objects guide."""
+    site.run(OLD, FREE_REQUESTS[0])
+    for release, lines in [(OLD, FREE_REQUESTS[1:]), (NEW, FREE_REQUESTS)]:
+        for line in lines:
+            assert "metered_policy" in site.run(release, line, codes=(4,)).stderr
+
+
+def check_fallback_limits(site):
+    """The cap that the old release has stored keeps every client from serving that limit."""
+    body = {"checks": [{"type": "metering", "identifier": "stranger", "cost": 0}]}
+    (policy,) = json.loads(site.fetch(1, "/check/batch", "POST", body))["policies"]
+    assert {one["name"]: "soft" in one for one in policy["limits"]} == {
+        "open": True,
+        "capped": False,
+    }
 
 
 def archive_entry(site, id):
@@ -276,7 +323,7 @@ def check_confirmation(site, job):
 
 
 def check_earlier_cap(site):
-    """A cap that the old release has stored in an override is now a term of its own."""
+    """A cap that the old release has stored outlives its override."""
     for release, line, limit in [
         (OLD, "override models thrifty tokens=60,soft", "tokens=60/month,metered,soft,overage=30"),
         (OLD, "remove models thrifty --override tokens", "tokens=0/month,metered,overage=30"),
