@@ -82,7 +82,8 @@ impl Builder {
     }
 
     /// Sets the limits that [`Fallback::Local`] uses for a type whose policy this client has never seen in a response.
-    /// Without them, a new client denies every check of a policy during an outage.
+    /// Without them, a new client denies every check of a policy during an outage. They also apply if that policy is
+    /// metered, so they can exceed an allowance or a cap.
     pub fn fallback_limit(mut self, limits: impl IntoIterator<Item = Limit>) -> Self {
         self.fallback_limits = limits.into_iter().collect();
         self
@@ -194,6 +195,7 @@ impl Builder {
             outage: Mutex::default(),
             reports: Default::default(),
             deliveries: Default::default(),
+            are_entries_failing: Default::default(),
             resent_reservation_batches: Semaphore::new(UNACKNOWLEDGED_BATCHES_MAX),
             resent_settlements: Semaphore::new(UNREPORTED_MAX),
             renew_reservations: self.renew_reservations,

@@ -25,7 +25,7 @@ use crate::limits::limiter::{Cost, Decision, Refund};
 use crate::limits::reservation::{Location, Reservation, Reserved};
 use crate::limits::settlement::report;
 use crate::limits::unacknowledged::has_expired;
-use crate::transport::background::PendingItem;
+use crate::transport::background::BackgroundEntry;
 use crate::transport::batch::{self, Outcome};
 use crate::transport::calls::Calls;
 use crate::transport::request::{Request, json};
@@ -177,9 +177,10 @@ impl Client {
     /// Counts a request, if its limits allow it.
     ///
     /// # Errors
-    /// A usage error, such as a wrong token or a type without a policy. A request over the limit is not an error, and
-    /// in an outage the [`Fallback`] decides. A cost that exceeds a limit and its credits is denied. A cost with a name
-    /// that no limit has is denied too, or is an error with [`Fallback::Fail`].
+    /// A usage error, such as a wrong token, a type without a policy, or [own limits](Check::limits) under a metered
+    /// policy. A request over the limit is not an error, and in an outage the [`Fallback`] decides. A cost that exceeds
+    /// a limit and its credits is denied. A cost with a name that no limit has is denied too, or is an error with
+    /// [`Fallback::Fail`].
     pub async fn check(&self, check: Check<'_>) -> Result<Decision> {
         Ok(self.wait_for_turn(Group::new(slice::from_ref(&check), false)?).await?.decision)
     }
@@ -319,7 +320,9 @@ impl Client {
             }
         };
         group.checks.iter().for_each(|check| local.cache_policies(check, &policies));
-        Ok(Reserved { decision: response.decision()?, reservation })
+        let decision = response.decision()?;
+        local.record_blocks(group, &decision);
+        Ok(Reserved { decision, reservation })
     }
 
     fn may_batch(&self) -> bool {
@@ -487,8 +490,8 @@ impl Client {
         self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?.json()
     }
 
-    /// Resets a limiter's unmetered counts, or only that of the limit with the name `limit`. The local counts of the
-    /// [`Fallback`] are reset even if the call fails.
+    /// Resets a limiter's unmetered counts, or only that of the limit with the name `limit`. Returns whether the
+    /// cluster had a count. The local counts of the [`Fallback`] are reset even if the call fails.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]. A metered limit cannot be reset.
@@ -497,7 +500,7 @@ impl Client {
         identifier: &str,
         type_: impl Into<Option<&str>>,
         limit: Option<&str>,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         self.calls.check_process()?;
         let identifier = outside::identifier(identifier);
         let type_ = type_.into();
@@ -505,7 +508,7 @@ impl Client {
         let body = omit_nulls(json!({"type": type_, "limit": limit}));
         let response = self.call(&self.calls.api.post(&["reset"], &identifier, body)?).await?;
         match response.json::<Value>()?["success"] {
-            Value::Bool(true) => Ok(()),
+            Value::Bool(true) => Ok(response.existed() == Some(true)),
             _ => Err(response.protocol_error("does not report success")),
         }
     }
@@ -524,11 +527,14 @@ impl Client {
     ///
     /// The task returns the entry's id; you may drop its handle. It returns `None` if the entry was rejected, the time
     /// has run out, or about 100 MiB of entries are waiting. In those cases, and if the runtime shuts down first, the
-    /// entry's JSON goes to the `log` crate, with the target `tallykeep::audit`.
+    /// entry's JSON goes to the `log` crate, with the target `tallykeep::audit`, or to standard error if there is no
+    /// logger.
+    ///
+    /// In case the process is killed, an entry that waits for the end of an outage is written there too, after the
+    /// prefix `tallykeep: pending entry: `.
     pub fn log_in_background(&self, entry: &NewEntry) -> JoinHandle<Option<String>> {
-        let item = PendingItem(Kind::BackgroundEntries, Some(entry.to_json()));
-        let delivery = item.send(Arc::clone(&self.calls), api::parse_id);
-        self.calls.spawn_delivery(&Handle::current(), delivery)
+        let entry = BackgroundEntry::new(&self.calls, entry.to_json().into());
+        self.calls.spawn_delivery(&Handle::current(), entry.send(Arc::clone(&self.calls)))
     }
 
     /// Returns a page of the entries that match a filter.

@@ -13,6 +13,7 @@ mod client;
 mod connection_string;
 mod error;
 mod limits;
+mod local_log;
 mod outside;
 mod transport;
 

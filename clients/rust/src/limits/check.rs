@@ -48,6 +48,8 @@ impl<'a> Check<'a> {
 
     /// Sets the limits to apply instead of a policy: one [`Limit`], or up to 8 with different names or windows. A
     /// request is counted in all of them, or in none.
+    ///
+    /// If the type's policy has a metered limit, the call fails with `metered_policy`, because it would not be billed.
     pub fn limits(self, limits: impl IntoIterator<Item = Limit>) -> Self {
         Self { limits: limits.into_iter().collect(), ..self }
     }
@@ -67,6 +69,15 @@ impl<'a> Check<'a> {
         )?;
         api::check_type(self.type_)
     }
+}
+
+/// A plain check with its own limits. Unless it is `strict`, a node accepts it under a metered policy at a cost of 0,
+/// because it could be a probe.
+#[derive(Serialize)]
+struct Strict<'a> {
+    #[serde(flatten)]
+    check: &'a Check<'a>,
+    strict: bool,
 }
 
 /// What the cluster does with a reservation that is not settled in time, for example because its process has died.
@@ -102,7 +113,11 @@ impl<'a> Group<'a> {
     /// Serializes the group as an item of a batch or, for a list that reserves nothing, as a whole atomic batch.
     pub(crate) fn to_json(&self) -> Vec<u8> {
         let (mut body, (ttl_ms, on_expiry)) = match (self.is_list, self.expiry) {
-            (false, None) => return json(&self.checks[0]),
+            (false, None) => {
+                let check = &self.checks[0];
+                let strict = check.type_.is_some() && !check.limits.is_empty();
+                return if strict { json(&Strict { check, strict }) } else { json(check) };
+            }
             (true, None) => return json(&json!({"checks": self.checks, "atomic": true})),
             (false, Some(expiry)) => (json!(self.checks[0]), expiry),
             (true, Some(expiry)) => (json!({"checks": self.checks}), expiry),

@@ -10,6 +10,7 @@ use crate::limits::fallback::Fallback;
 use crate::limits::limiter::{Decision, Reason};
 use crate::limits::renewal;
 use crate::limits::reservation::Location;
+use crate::limits::verdict::Verdict;
 use crate::transport::calls::Calls;
 
 /// Why [`Reservation::confirm`](crate::Reservation::confirm) has failed. The work must not run.
@@ -65,8 +66,8 @@ pub(crate) async fn confirm(
         Err(ReservationError::Failed(error)) => error,
         decided => return decided,
     };
-    if error.is_outage() && matches!(fallback, Fallback::Local | Fallback::Allow) {
-        calls.local.warn(&error);
+    if error.is_outage() && fallback == Fallback::Allow {
+        calls.local.warn(Verdict::JobStarted, &error);
         return Ok(Duration::ZERO);
     }
     if error.code() == Some("reservation_settled") {
@@ -78,6 +79,7 @@ pub(crate) async fn confirm(
         };
     }
     if error.is_outage() && fallback != Fallback::Fail {
+        calls.local.warn(Verdict::JobDenied, &error);
         return Err(ReservationError::Denied(Box::new(Decision::deny(calls.local.now_ms()))));
     }
     Err(error.into())

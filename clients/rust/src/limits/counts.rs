@@ -116,10 +116,14 @@ impl Counts {
         self.sweep(now_ms);
         let ttl_ms = reservation.map(|(_, ttl_ms)| ttl_ms);
         let mut charges: Vec<LimitCharge> = Vec::new();
+        let mut zones = Vec::new();
         for (position, (check, limits)) in checks.iter().enumerate() {
             let owner = self.hasher.hash_one((check.type_, &*check.identifier));
             for limit in limits.iter().filter(|one| !one.soft && check.cost.consults(one, limits)) {
-                let key = (owner, self.hasher.hash_one((check.type_, &limit.name, limit.window())));
+                let (algorithm, length_ms, period, zone, anchor) = limit.window();
+                let window = (check.type_, &limit.name, algorithm, length_ms, period, anchor);
+                let zone_index = find_zone_index(&mut zones, (owner, window), zone);
+                let key = (owner, self.hasher.hash_one((window, zone_index)));
                 let count = self.count(key, limit, window_ms(limit, ttl_ms), now_ms);
                 let cost = check.cost.for_limit(limit);
                 let limit = limit.clone();
@@ -265,6 +269,22 @@ impl Counts {
             self.reservations.retain(|_, hold| now_ms < hold.expires_ms.saturating_add(settle_ms));
         }
     }
+}
+
+/// Returns the index of `zone` among the time zones in which one request uses `window`, and adds it to `zones`. A
+/// count's key has this index instead of the zone, so that a new zone continues the count.
+fn find_zone_index<'a, W: PartialEq>(
+    zones: &mut Vec<(W, &'a str)>,
+    window: W,
+    zone: &'a str,
+) -> usize {
+    let others = zones.iter().filter(|one| one.0 == window);
+    let index = others.take_while(|one| one.1 != zone).count();
+    let entry = (window, zone);
+    if !zones.contains(&entry) {
+        zones.push(entry);
+    }
+    index
 }
 
 fn shared_key((owner, limit): Key) -> Key {

@@ -1,5 +1,6 @@
 //! Decides checks locally during an outage, and caches the policies that this requires.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
@@ -13,16 +14,20 @@ use uuid::Uuid;
 
 use crate::api::millis;
 use crate::error::{Error, Result};
+use crate::limits::blocks::{Blocks, NEVER_MS};
 use crate::limits::check::{Check, Group};
 use crate::limits::counts::Counts;
 use crate::limits::limiter::{Cost, Decision, Limit, Reason, parse_listed_limits};
 use crate::limits::report::Usage;
+use crate::limits::verdict::Verdict;
 use crate::lock;
 use crate::outside::sanitize_name;
 
 /// Maximum number of cached policies. It applies separately to types with their plans, and to identifiers with terms.
 const POLICIES_MAX: usize = 10_000;
 const LOG_INTERVAL_MS: u64 = 10_000;
+/// The only limit that a response lists for a stage in which the identifier is blocked.
+const BLOCK: Limit = Limit::new(0, 1_000);
 
 /// The usage of a billed check or reservation, and the names of the metered limits.
 pub(crate) type Bill = (Usage, Vec<String>);
@@ -30,12 +35,15 @@ pub(crate) type Bill = (Usage, Vec<String>);
 /// How checks and reservations are decided during an [outage](Error::is_outage).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fallback {
-    /// The client counts requests itself, with the same limits. A flood gets at most one extra limit's worth per
-    /// window. A check whose policy the client has not cached is denied, unless
+    /// The client counts rate limits itself, and enforces the blocks that it has seen. A flood gets at most one extra
+    /// limit's worth per window. A check whose policy the client has not cached is denied, unless
     /// [`fallback_limit`](crate::Builder::fallback_limit) is set.
+    ///
+    /// A check of a metered limit is denied, even at a cost of 0, and a queued job does not start. The exception is a
+    /// soft limit to which no overage cap can apply: its checks are allowed, and billed afterwards.
     #[default]
     Local,
-    /// Every request is allowed, even during a flood.
+    /// Every request is allowed, even during a flood, beyond an allowance or a cap, or from a blocked identifier.
     Allow,
     /// Every request is denied.
     Deny,
@@ -60,6 +68,10 @@ struct Policy {
 impl Policy {
     fn owner(&self) -> (&str, Option<&str>) {
         (&self.type_, self.identifier.as_deref())
+    }
+
+    fn is_block(&self) -> bool {
+        self.limits.as_deref() == Some(&[BLOCK])
     }
 }
 
@@ -94,6 +106,7 @@ pub(crate) struct FallbackLimiter {
     origin: (Instant, u64),
     counts: Mutex<Counts>,
     memory: Mutex<PolicyCache>,
+    blocks: Blocks,
 }
 
 /// The cached policies, plans and terms. They are keyed by hash, so that a response that changes nothing causes no
@@ -105,7 +118,7 @@ struct PolicyCache {
     plans: HashMap<u64, Vec<Policy>>,
     /// The stages for each type and identifier, in the order of time.
     stages: HashMap<u64, Vec<Policy>>,
-    next_fallback_log_ms: u64,
+    next_fallback_log_ms: HashMap<Verdict, u64>,
     /// Throttled separately, so that warnings about untrusted costs cannot suppress the warning about an outage.
     next_cost_log_ms: u64,
 }
@@ -119,6 +132,7 @@ impl FallbackLimiter {
             origin,
             counts: Mutex::default(),
             memory: Mutex::default(),
+            blocks: Blocks::default(),
         }
     }
 
@@ -140,6 +154,12 @@ impl FallbackLimiter {
         if plans.is_empty() {
             return;
         }
+        // A block also applies to checks with their own limits, so it is kept apart from the stages.
+        let mut stages = Cow::Borrowed(stages);
+        if let Some(last) = stages.iter().rposition(Policy::is_block) {
+            self.blocks.insert(check, stages[last].expires_ms.unwrap_or(NEVER_MS), self.now_ms());
+            stages.to_mut()[..=last].iter_mut().for_each(|stage| stage.limits = None);
+        }
         let is_used =
             |one: &&Policy| one.plan.is_none() || stages.iter().any(|stage| stage.plan == one.plan);
         let mut memory = lock(&self.memory);
@@ -148,7 +168,15 @@ impl FallbackLimiter {
             update_cache(&mut memory.plans, key, slice::from_ref(one));
         }
         let key = memory.key(check, Some(&check.identifier));
-        update_cache(&mut memory.stages, key, stages);
+        update_cache(&mut memory.stages, key, &stages);
+    }
+
+    /// Learns from the cluster's `decision` which identifiers of `group` are blocked.
+    pub(crate) fn record_blocks(&self, group: &Group<'_>, decision: &Decision) {
+        let results = if group.is_list { &decision.results } else { slice::from_ref(decision) };
+        for (check, result) in group.checks.iter().zip(results) {
+            self.blocks.record(check, result, || self.now_ms());
+        }
     }
 
     /// Denies a group with a cost that can never be allowed.
@@ -185,29 +213,43 @@ impl FallbackLimiter {
         let excess = checks.iter().find_map(|(check, limits)| explain_excess(&check.cost, limits));
         let unknown = group.checks.iter().find_map(|check| memory.find_unknown_name(check));
         let id = group.expiry.map(|_| Uuid::now_v7().to_string());
-        let deny = || vec![Decision::deny(now_ms); checks.len()];
-        let mut results = match self.fallback {
-            _ if excess.is_some() => deny(),
+        let deny = |verdict| (verdict, vec![Decision::deny(now_ms); checks.len()]);
+        let block_end_ms = |check| self.blocks.find_end_ms(check, now_ms);
+        let (verdict, mut results) = match self.fallback {
+            _ if excess.is_some() => deny(Verdict::InvalidCost),
             Fallback::Fail => return Err(error),
-            _ if unknown.is_some() => deny(),
-            Fallback::Allow => checks.iter().map(|one| Decision::allow(one.1, now_ms)).collect(),
-            Fallback::Local if checks.iter().all(|(_, limits)| !limits.is_empty()) => {
-                let reservation = id.as_deref().zip(group.expiry.map(|(ttl_ms, _)| ttl_ms));
-                self.counts().decide(&checks, reservation, now_ms)
+            _ if unknown.is_some() => deny(Verdict::InvalidCost),
+            Fallback::Deny => deny(Verdict::DeniedByFallback),
+            Fallback::Allow => {
+                let results = checks.iter().map(|(_, limits)| Decision::allow(limits, now_ms));
+                (Verdict::Uncounted, results.collect())
             }
-            Fallback::Local | Fallback::Deny => deny(),
+            Fallback::Local if group.checks.iter().any(|one| block_end_ms(one).is_some()) => {
+                deny(Verdict::Blocked)
+            }
+            Fallback::Local if group.checks.iter().any(|one| memory.needs_cluster(one, now_ms)) => {
+                deny(Verdict::Metered)
+            }
+            Fallback::Local if checks.iter().any(|(_, limits)| limits.is_empty()) => {
+                deny(Verdict::UnknownPolicy)
+            }
+            Fallback::Local => {
+                let reservation = id.as_deref().zip(group.expiry.map(|(ttl_ms, _)| ttl_ms));
+                let results = self.counts().decide(&checks, reservation, now_ms);
+                (explain_counts(&checks, &results), results)
+            }
         };
         let is_allowed = results.iter().all(|result| result.allowed);
         if !is_allowed {
             for (result, check) in results.iter_mut().zip(group.checks) {
-                match memory.is_hopeless(check, now_ms) {
+                match memory.is_hopeless(check, now_ms) || block_end_ms(check) == Some(NEVER_MS) {
                     true => *result = Decision::deny_forever(Reason::Outage, now_ms),
                     false => result.shorten_waits(now_ms),
                 }
             }
         }
         drop(memory);
-        self.warn(&error);
+        self.warn(verdict, &error);
         if let Some(reason) = excess.or(unknown.map(|name| format!("there is no limit {name:?}"))) {
             self.warn_of_cost(group.checks, &reason);
         }
@@ -215,19 +257,15 @@ impl FallbackLimiter {
         Ok((Decision::combine(results, group.is_list), reservation_id))
     }
 
-    /// Logs that the cluster has returned `error` instead of a decision.
-    pub(crate) fn warn(&self, error: &Error) {
-        if is_log_due(&mut lock(&self.memory).next_fallback_log_ms, self.now_ms()) {
-            let advice = if self.fallback == Fallback::Local && self.fallback_limits.is_empty() {
-                ". Until fallback_limit is set, every check is denied if its policy is not cached, as in a new client"
-            } else {
-                ""
-            };
-            log::warn!("checks are decided by the fallback {:?}: {error}{advice}", self.fallback);
+    /// Logs what happened to a call that got `error` instead of a decision.
+    pub(crate) fn warn(&self, verdict: Verdict, error: &Error) {
+        let now_ms = self.now_ms();
+        if is_log_due(lock(&self.memory).next_fallback_log_ms.entry(verdict).or_default(), now_ms) {
+            log::warn!("the cluster made no decision, so {}: {error}", verdict.describe());
         }
     }
 
-    /// Returns the names that the commit of `checks` may have (rule 13 of `counting.md`), if their limits are known.
+    /// Returns the names of the limits that `checks` reserve (rule 13 of `counting.md`), if their limits are known.
     pub(crate) fn list_reserved_names(&self, checks: &[Check<'_>]) -> Option<Vec<String>> {
         let memory = lock(&self.memory);
         let mut names = Vec::new();
@@ -285,13 +323,27 @@ impl PolicyCache {
         own.or_else(|| self.find_plan_limits(check, None))
     }
 
+    /// Returns true if allowing the check could exceed an allowance or a cap, or serve billable work for free. A node
+    /// lists a metered limit as soft only if no cap can apply to it.
+    fn needs_cluster(&self, check: &Check<'_>, now_ms: u64) -> bool {
+        let policy = self.find_plan_limits(check, None).unwrap_or_default();
+        if !check.limits.is_empty() {
+            return policy.iter().any(|one| one.metered);
+        }
+        // Every response refreshes the policy, so it can show a cap that is newer than the cached plan or terms.
+        let applied = self.find_applied_limits(check, now_ms).unwrap_or_default();
+        [policy, applied].into_iter().any(|limits| {
+            limits.iter().any(|one| one.metered && !one.soft && check.cost.consults(one, limits))
+        })
+    }
+
     /// Returns true if the cluster is known to deny the check too, however long the caller waits.
     fn is_hopeless(&self, check: &Check<'_>, now_ms: u64) -> bool {
         let denies =
             |one: &Limit| is_hard(one) && check.cost.for_limit(one).max(1) > one.capacity();
         let is_denied_at =
             |at_ms| self.find_applied_limits(check, at_ms).unwrap_or_default().iter().any(denies);
-        // A block or an override may end.
+        // An override may end.
         self.find_unknown_name(check).is_some() || (is_denied_at(now_ms) && is_denied_at(u64::MAX))
     }
 
@@ -302,6 +354,20 @@ impl PolicyCache {
         let own = Some(check.limits.as_slice()).filter(|limits| !limits.is_empty());
         let known = own.or_else(|| self.find_plan_limits(check, None))?;
         costs.keys().find(|name| !known.iter().any(|limit| limit.name.as_ref() == Some(name)))
+    }
+}
+
+/// Returns the verdict on `checks`, for which the local counts have returned `results`.
+fn explain_counts(checks: &[(&Check<'_>, &[Limit])], results: &[Decision]) -> Verdict {
+    let is_counted = |(check, limits): &(&Check<'_>, &[Limit])| {
+        limits.iter().any(|one| !one.soft && check.cost.for_limit(one) > 0)
+    };
+    if results.iter().any(|result| !result.allowed) {
+        Verdict::OverLocalCount
+    } else if checks.iter().any(is_counted) {
+        Verdict::Counted
+    } else {
+        Verdict::Uncounted
     }
 }
 

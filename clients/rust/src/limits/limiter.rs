@@ -444,7 +444,7 @@ impl Decision {
 
     /// Creates a decision to allow that is not based on the cluster's count.
     pub(crate) fn allow(limits: &[Limit], now_ms: u64) -> Self {
-        let enforced = limits.iter().filter(|limit| !limit.soft);
+        let enforced = limits.iter().filter(|limit| !limit.soft && !limit.metered);
         let limit = enforced.map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
         Self { allowed: true, limit, remaining: limit, reset_time_ms: now_ms, ..Self::default() }
     }

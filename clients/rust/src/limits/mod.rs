@@ -1,6 +1,7 @@
 //! Limits: checks, reservations, and the fallback that decides during an outage.
 
 pub(crate) mod backlog;
+pub(crate) mod blocks;
 pub(crate) mod check;
 pub(crate) mod confirmation;
 pub(crate) mod counts;
@@ -12,3 +13,4 @@ pub(crate) mod report;
 pub(crate) mod reservation;
 pub(crate) mod settlement;
 pub(crate) mod unacknowledged;
+pub(crate) mod verdict;

@@ -8,23 +8,26 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::api::Kind;
 use crate::error::Error;
 use crate::limits::limiter::{Cost, REQUESTS_MAX};
 use crate::limits::settlement::SETTLEMENT_TARGET;
+use crate::limits::unacknowledged::Released;
+use crate::local_log::{self, CHARGES};
 use crate::lock;
 use crate::outside::sanitize_name;
 use crate::transport::background::PendingItem;
 use crate::transport::calls::Calls;
 use crate::transport::response::Response;
 
-/// The `log` target of usage that could not be billed.
-pub(crate) const USAGE_TARGET: &str = "tallykeep::usage";
 /// Maximum number of sums, and of settlements, that wait for the end of an outage.
 pub(crate) const UNREPORTED_MAX: usize = 100_000;
 /// How long a sum accepts further usage before it is queued.
 const SUM_TIME: Duration = Duration::from_secs(1);
+/// How long usage waits for its delivery before it is logged as pending.
+const MARK_TIME: Duration = Duration::from_secs(2);
 
 /// The cost of one request or a sum of requests.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -60,6 +63,17 @@ impl Usage {
         self.cost.amounts().chain(&mut self.estimate)
     }
 
+    fn is_free(&mut self) -> bool {
+        self.amounts().all(|amount| *amount == 0)
+    }
+
+    async fn send(self, calls: Arc<Calls>) {
+        match self.estimate {
+            Some(estimate) => self.send_by_name(calls, estimate).await,
+            None => self.into_item().send(calls, Response::error_for_status).await.unwrap_or(()),
+        }
+    }
+
     /// Sends the usage with a charge for each name, so that a wrong name does not make the other ones free.
     async fn send_by_name(self, calls: Arc<Calls>, estimate: u64) {
         let to_item = |cost: &Cost| Self { cost: cost.clone(), ..self.clone() }.into_item();
@@ -87,11 +101,11 @@ impl Usage {
 
     /// Adds the usage to its sum, which a task sends.
     pub(crate) fn report(mut self, calls: &Arc<Calls>, runtime: &Handle) {
-        let mut key = self.clone();
-        key.amounts().for_each(|amount| *amount = 0);
-        if key == self {
+        if self.is_free() {
             return;
         }
+        let mut key = self.clone();
+        key.amounts().for_each(|amount| *amount = 0);
         let mut open = lock(&calls.reports.open);
         if let Some(sum) = open.get_mut(&key) {
             let pairs = sum.amounts().zip(self.amounts());
@@ -111,10 +125,11 @@ impl Usage {
 /// Logs that the parts `rejected` of a cost are not billed. The line is never throttled, because each is a lost bill.
 pub(crate) fn log_partial_bill(subject: &str, billed: &str, rejected: &[Cost], reason: &Error) {
     let (rejected, reason) = (describe_parts(rejected), reason.to_string());
-    log::error!(
+    let line = format!(
         "a recorded cost was rejected for {subject}. Billed: {billed}. Not billed: {rejected}. Reason: {}",
         sanitize_name(&reason)
     );
+    local_log::write(module_path!(), line);
 }
 
 fn describe_parts(parts: &[Cost]) -> String {
@@ -124,6 +139,24 @@ fn describe_parts(parts: &[Cost]) -> String {
 /// Usage that the cluster may bill by itself. Dropping it writes it to the application's log, which also happens if the
 /// runtime shuts down.
 pub(crate) struct UsageInDoubt(pub(crate) Vec<Usage>);
+
+impl UsageInDoubt {
+    /// Sends the usage once its unacknowledged reservation is `released`. It joins no sum, which would mark it again.
+    pub(crate) async fn send_after(mut self, calls: Arc<Calls>, mut released: Released) {
+        self.0.retain_mut(|usage| !usage.is_free());
+        let charges: Vec<_> = self.0.iter().map(Usage::to_charge).collect();
+        let marking = async {
+            sleep(MARK_TIME).await;
+            Vec::from_iter(charges.iter().map(|charge| CHARGES.mark(charge)))
+        };
+        let delivery = async move {
+            if released.wait_for(|is_released| *is_released).await.is_ok() {
+                join_all(self.0.drain(..).map(|usage| usage.send(Arc::clone(&calls)))).await;
+            }
+        };
+        local_log::deliver(delivery, marking).await;
+    }
+}
 
 impl Drop for UsageInDoubt {
     fn drop(&mut self) {
@@ -152,7 +185,7 @@ impl Drop for SentCharges<'_> {
 fn log_doubt(charge: Value) {
     let line =
         json!({"unreported": charge, "mayBeBilled": true, "reason": "may be billed already"});
-    log::error!(target: SETTLEMENT_TARGET, "{line}");
+    local_log::write(SETTLEMENT_TARGET, line);
 }
 
 /// Owns a key of [`Reports::open`], so that the sum is logged if the runtime shuts down.
@@ -164,13 +197,16 @@ impl OpenSum {
     }
 
     async fn send(mut self, mut flushes: watch::Receiver<()>) -> Option<()> {
+        let due = sleep(MARK_TIME);
         let _ = tokio::time::timeout(SUM_TIME, flushes.changed()).await;
-        let (usage, calls) = (self.close()?, Arc::clone(&self.0));
-        if let Some(estimate) = usage.estimate {
-            usage.send_by_name(calls, estimate).await;
-            return Some(());
-        }
-        usage.into_item().send(calls, Response::error_for_status).await
+        let usage = self.close()?;
+        let marked = usage.clone();
+        let marking = async {
+            due.await;
+            CHARGES.mark(marked.to_charge())
+        };
+        local_log::deliver(usage.send(Arc::clone(&self.0)), marking).await;
+        Some(())
     }
 }
 

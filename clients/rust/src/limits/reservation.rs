@@ -42,8 +42,8 @@ pub struct Reserved {
 /// cost names them, and otherwise the reserved cost. So a failed call frees its slot, bills only what it has recorded,
 /// and still counts as a request.
 ///
-/// If a recorded cost is rejected, after a drop or in `commit(None)`, the client commits again without the names that
-/// were not reserved, and logs an error that says what was billed. If no name remains, or the node does not list them,
+/// If a recorded cost is rejected, after a drop or in `commit(None)`, the client commits again without the rejected
+/// names, and logs an error that says what was billed. If no name remains, or the node does not list them,
 /// it commits as if nothing had been recorded.
 ///
 /// The drop never blocks, and works on any thread. A task sends the commit, so call
@@ -52,7 +52,8 @@ pub struct Reserved {
 /// A settlement that is rejected or given up goes to the `log` target `tallykeep::usage`, as a JSON item of
 /// `POST /settle/batch`. The target `tallykeep::settlement` gets the item with the further fields `reason`,
 /// `mayBeBilled` and `reserved`, which lists the `type`, `identifier` and `cost` of each check that the handle knows.
-/// A reservation whose response was lost, and which cannot be released, appears there as `unreleased`.
+/// A reservation whose response was lost, and which cannot be released, appears there as `unreleased`. A commit
+/// that is still resent goes to `tallykeep::usage` after the prefix `tallykeep: pending commit: `.
 #[must_use = "dropping a reservation commits it"]
 pub struct Reservation {
     calls: Arc<Calls>,
@@ -74,7 +75,7 @@ pub(crate) enum Location {
     Cluster(String),
     /// In the fallback's counts, under `key`. The handle owns the bills, so that they outlast the ttl. With
     /// `bill_after`, they are reported only once the cluster's copy of the reservation is released. `names`
-    /// are the limits that a commit may name, unless a policy is not cached.
+    /// are the limits that were reserved, unless a policy is not cached.
     Fallback {
         key: String,
         names: Option<Vec<String>>,
@@ -140,8 +141,8 @@ impl Reservation {
     /// [release](Self::release) it after the final failure.
     ///
     /// # Errors
-    /// If the reservation cannot be confirmed. An outage is an error only with
-    /// [`Fallback::Deny`](crate::Fallback::Deny) and [`Fallback::Fail`](crate::Fallback::Fail).
+    /// If the reservation cannot be confirmed. During an outage, only
+    /// [`Fallback::Allow`](crate::Fallback::Allow) lets the job start.
     pub async fn confirm(mut self) -> std::result::Result<Self, ReservationError> {
         self.on_drop = None;
         self.is_job_run = true;
@@ -175,14 +176,15 @@ impl Reservation {
     /// Settles the reservation at its actual cost: `cost`, or else the recorded cost, or else the reserved cost. Any
     /// unused amount is refunded, and any excess is counted, even beyond the limit. With a cost by name, unlisted
     /// limits have their recorded cost, or else the reserved cost. If the reserved cost named limits, a number above 0
-    /// applies only to those and to metered limits.
+    /// applies only to those and to metered limits that were reserved. A cost by name may also bill a metered limit
+    /// that no check has reserved, if exactly one check has it.
     ///
     /// The commit starts with this call, and is sent even if the future is dropped. It is counted once, however often
     /// it is repeated.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`]; `reservation_settled` if it was released, or committed with another cost;
-    /// `unknown_limit` if the cost names a limit that was not reserved, not even with 0; `invalid_field` if the cost is
+    /// `unknown_limit` if the cost names any other limit that was not reserved; `invalid_field` if the cost is
     /// a number other than 0, and metered limits were reserved with different costs. A rejected `cost` leaves the
     /// cluster's reservation open. Without a `cost`, a rejected recorded cost is an error too, but the
     /// [rest of it](Reservation) is committed.

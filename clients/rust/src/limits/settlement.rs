@@ -16,9 +16,10 @@ use crate::limits::check::Check;
 use crate::limits::confirmation::has_succeeded;
 use crate::limits::fallback::Bill;
 use crate::limits::limiter::Cost;
-use crate::limits::report::{USAGE_TARGET, Usage, UsageInDoubt, log_partial_bill};
+use crate::limits::report::{Usage, UsageInDoubt, log_partial_bill};
 use crate::limits::reservation::Location;
 use crate::limits::unacknowledged::Released;
+use crate::local_log::{self, COMMITS, Mark, USAGE_TARGET};
 use crate::transport::calls::{Calls, RESEND_PAUSE};
 use crate::transport::request::json;
 
@@ -67,6 +68,8 @@ pub(crate) struct Settlement {
     /// The result of the last attempt.
     result: Option<Result<()>>,
     may_be_billed: bool,
+    /// Set once a commit is resent.
+    mark: Option<Mark>,
 }
 
 impl Settlement {
@@ -86,6 +89,7 @@ impl Settlement {
             rejected: None,
             result: None,
             may_be_billed: false,
+            mark: None,
         }
     }
 
@@ -131,7 +135,7 @@ impl Settlement {
         cost.validate("cost").and(cost.validate_names())?;
         let Location::Fallback { names, bills, .. } = &self.location else { return Ok(()) };
         // A local commit cannot be repeated, so an explicit one still bills the rest of a cost with a misspelt name.
-        validate_commit(names.as_deref().filter(|_| self.may_amend), bills, cost)
+        validate_commit(names.as_deref(), bills, cost, self.may_amend)
     }
 
     /// Leaves the rejected `parts` out of the cost, or the whole cost if there are none.
@@ -165,7 +169,7 @@ impl Settlement {
         stated.iter().try_for_each(|stated| self.validate_locally(stated))?;
         let are_names_known = matches!(self.location, Location::Fallback { names: Some(_), .. });
         let mut billed = Vec::new();
-        for (mut usage, metered) in bills.iter().cloned() {
+        for (mut usage, metered) in self.add_unreserved(bills) {
             // Failed work bills only its recorded cost, even if the names of its metered limits are unknown.
             if self.action == Action::CommitFailed {
                 usage.cost.amounts().for_each(|amount| *amount = 0);
@@ -181,6 +185,40 @@ impl Settlement {
             billed.push(Usage { cost, ..usage });
         }
         Ok(billed)
+    }
+
+    /// Returns the `bills` as if each unreserved metered limit that the cost names had been reserved with 0.
+    fn add_unreserved(&self, bills: &[Bill]) -> Vec<Bill> {
+        let mut bills = bills.to_vec();
+        let (Location::Fallback { names, .. }, Some(Cost::ByName(named))) =
+            (&self.location, &self.cost)
+        else {
+            return bills;
+        };
+        let is_named = |name: &str| {
+            let mut costs = self.reserved.iter().map(|one| &one.cost);
+            costs.any(|cost| matches!(cost, Cost::ByName(costs) if costs.contains_key(name)))
+        };
+        for (name, amount) in named.iter().filter(|(name, _)| !is_named(name)) {
+            match find_unreserved(names.as_deref(), &bills, name)[..] {
+                [] => {}
+                [at] => {
+                    let usage = &mut bills[at].0;
+                    usage.cost = usage.cost.clone().merge([(name.as_str(), 0)].into());
+                    // Without the policy, the name may be wrong, and must not make the other ones free.
+                    usage.estimate = names.is_none().then_some(0);
+                }
+                _ => log_partial_bill(
+                    &format!("the reservation {} in an outage", json!(self.reserved)),
+                    "the rest",
+                    &[[(name.as_str(), *amount)].into()],
+                    &Error::argument(
+                        "a policy is not cached, so several checks may have this limit",
+                    ),
+                ),
+            }
+        }
+        bills
     }
 
     /// Returns the cost that the settlement counts (rule 13 of `counting.md`).
@@ -208,10 +246,14 @@ impl Settlement {
     /// bill would otherwise be wrong.
     async fn send(mut self, calls: Arc<Calls>, caller: oneshot::Sender<Result<()>>) {
         let mut result = self.send_and_amend(&calls).await;
+        let is_outage = result.as_ref().is_err_and(Error::is_outage);
+        let permit = is_outage.then(|| calls.resent_settlements.try_acquire().ok()).flatten();
+        if permit.is_some() && self.action != Action::Release {
+            self.mark = Some(COMMITS.mark(self.to_item()));
+        }
         // The caller may have dropped its future.
         let _ = caller.send(self.to_reply(&result));
-        let Ok(_permit) = calls.resent_settlements.try_acquire() else { return };
-        while result.is_err_and(|error| error.is_outage()) {
+        while permit.is_some() && result.is_err_and(|error| error.is_outage()) {
             sleep(RESEND_PAUSE).await;
             result = self.send_and_amend(&calls).await;
         }
@@ -306,9 +348,9 @@ impl Drop for Settlement {
         line["reserved"] = json!(self.reserved);
         line["reason"] = reason.into();
         line["mayBeBilled"] = self.may_be_billed.into();
-        log::error!(target: SETTLEMENT_TARGET, "{line}");
+        local_log::write(SETTLEMENT_TARGET, line);
         // This line has no further fields, so that it can be sent as it is.
-        log::error!(target: USAGE_TARGET, "{}", self.to_item());
+        local_log::write(USAGE_TARGET, self.to_item());
     }
 }
 
@@ -320,33 +362,40 @@ pub(crate) fn report(
     usage: Vec<Usage>,
     after: Option<Released>,
 ) {
-    let Some(mut released) = after else {
+    let Some(released) = after else {
         usage.into_iter().for_each(|one| one.report(calls, runtime));
         return;
     };
-    let shared = Arc::clone(calls);
-    let mut in_doubt = UsageInDoubt(usage);
-    calls.spawn_delivery(runtime, async move {
-        if released.wait_for(|is_released| *is_released).await.is_ok() {
-            report(&shared, &Handle::current(), std::mem::take(&mut in_doubt.0), None);
-        }
-    });
+    calls.spawn_delivery(runtime, UsageInDoubt(usage).send_after(Arc::clone(calls), released));
+}
+
+/// Returns the indexes of the bills that may have the metered limit `name`, unless a check has reserved that name.
+fn find_unreserved(names: Option<&[String]>, bills: &[Bill], name: &String) -> Vec<usize> {
+    let may_have = |at: &usize| bills[*at].1.is_empty() || bills[*at].1.contains(name);
+    let owners: Vec<_> = (0..bills.len()).filter(may_have).collect();
+    let is_reserved = names.is_some_and(|names| names.contains(name))
+        || owners.iter().any(|at| bills[*at].0.cost.get(name).is_some());
+    if is_reserved { Vec::new() } else { owners }
 }
 
 /// Rejects the cost of a commit as the cluster would (rule 13 of `counting.md`).
-fn validate_commit(names: Option<&[String]>, bills: &[Bill], actual: &Cost) -> Result<()> {
-    let metered = bills
-        .iter()
-        .flat_map(|(usage, names)| names.iter().map(move |name| (name, usage.cost.get(name))));
-    let is_unreserved = |name: &&String| match names {
-        Some(names) => !names.contains(name),
-        None => metered.clone().filter(|one| one.0 == *name).map(|one| one.1).max() == Some(None),
+fn validate_commit(
+    names: Option<&[String]>,
+    bills: &[Bill],
+    actual: &Cost,
+    rejects_unknown_names: bool,
+) -> Result<()> {
+    let is_rejected = |name: &&String| match &find_unreserved(names, bills, name)[..] {
+        [] => rejects_unknown_names && names.is_some_and(|names| !names.contains(name)),
+        owners => owners.iter().filter(|at| bills[**at].1.contains(name)).count() > 1,
     };
-    let reserved = metered.clone().filter_map(|(_, cost)| cost);
+    let reserved = bills
+        .iter()
+        .flat_map(|(usage, names)| names.iter().filter_map(|name| usage.cost.get(name)));
     let (message, code) = match actual {
-        Cost::ByName(named) if let Some(name) = named.keys().find(is_unreserved) => (
+        Cost::ByName(named) if let Some(name) = named.keys().find(is_rejected) => (
             format!(
-                "the limit {name:?} was not reserved: name it in the reserved cost, if only with 0"
+                "the limit {name:?} was not reserved, and is not a metered limit of exactly one check"
             ),
             "unknown_limit",
         ),

@@ -11,6 +11,7 @@ use crate::api::Kind;
 use crate::error::{Error, Result};
 use crate::limits::reservation::{Location, Reservation};
 use crate::limits::settlement::SETTLEMENT_TARGET;
+use crate::local_log;
 use crate::transport::batch::{self, Outcome};
 use crate::transport::calls::{Calls, RESEND_PAUSE};
 use crate::transport::node::Transport;
@@ -64,7 +65,7 @@ impl Drop for UnacknowledgedReservation {
     fn drop(&mut self) {
         if !*self.released.borrow() {
             let line = json!({"unreleased": self.item, "reason": self.error.to_string()});
-            log::error!(target: SETTLEMENT_TARGET, "{line}");
+            local_log::write(SETTLEMENT_TARGET, line);
         }
     }
 }
@@ -100,7 +101,7 @@ pub(crate) async fn release(
     let Ok(_permit) = calls.resent_reservation_batches.try_acquire() else { return };
     let end = deadline + calls.key_margin.saturating_sub(KEY_SLACK);
     sleep(RESEND_PAUSE).await;
-    let response = calls.resend(transport, &request, Some(end), &mut false).await;
+    let response = calls.resend(transport, &request, Some(end), &mut false, || ()).await;
     let outcomes =
         response.and_then(|it| batch::split(&calls, Kind::Reservations, &it, reservations.len()));
     for (reservation, outcome) in reservations.into_iter().zip(outcomes.unwrap_or_default()) {

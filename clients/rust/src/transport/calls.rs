@@ -45,6 +45,8 @@ pub(crate) struct Calls {
     pub(crate) reports: Reports,
     /// Each task that a flush must wait for holds one receiver, unless it belongs to `reports`.
     pub(crate) deliveries: watch::Sender<()>,
+    /// True from a whole call of background entries that has failed until the next response to one.
+    pub(crate) are_entries_failing: watch::Sender<bool>,
     /// Each settlement that is resent holds one permit.
     pub(crate) resent_settlements: Semaphore,
     /// Each batch of unacknowledged reservations that is resent holds one permit.
@@ -198,11 +200,18 @@ impl Calls {
         let resent = self.transport(session, RESEND_TIME);
         let response = match kind {
             Kind::BackgroundEntries => {
-                self.resend(resent, &request, Some(batch.deadline), &mut false).await
+                let set_failing = |is_failing| {
+                    let set = |old: &mut bool| std::mem::replace(old, is_failing) != is_failing;
+                    self.are_entries_failing.send_if_modified(set);
+                };
+                let end = Some(batch.deadline);
+                let response =
+                    self.resend(resent, &request, end, &mut false, || set_failing(true)).await;
+                response.inspect(|_| set_failing(false))
             }
             Kind::Reports => {
                 let mut sent = SentCharges { items: &items, is_in_doubt: false };
-                self.resend(resent, &request, None, &mut sent.is_in_doubt).await
+                self.resend(resent, &request, None, &mut sent.is_in_doubt, || ()).await
             }
             _ => self.send(&transport, &request, batch.deadline).await,
         };
@@ -249,13 +258,14 @@ impl Calls {
     /// Sends a request until it gets a response, or until `end`. Each round has the usual timeout, so that a connection
     /// that hangs is replaced. Without an `end`, the [`RESEND_TIME`] begins with the first round that may have been
     /// applied, because only then can the idempotency key expire. `is_in_doubt` then tells at any time whether the
-    /// request may have been applied without a response.
+    /// request may have been applied without a response. `on_retry` is called after each round that will be repeated.
     pub(crate) async fn resend(
         &self,
         mut transport: Transport,
         request: &Request,
         mut end: Option<Instant>,
         is_in_doubt: &mut bool,
+        on_retry: impl Fn(),
     ) -> Result<Response> {
         loop {
             let until = end.unwrap_or(Instant::now() + RESEND_TIME);
@@ -274,6 +284,7 @@ impl Calls {
                 }
                 result => return result,
             }
+            on_retry();
             sleep(RESEND_PAUSE).await;
         }
     }

@@ -84,6 +84,8 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
     let short_timeout_client =
         cluster.builder().timeout(std::time::Duration::from_secs(1)).build().unwrap();
     short_timeout_client.reservation(&running.into_id()).commit(Cost::All(6)).await.unwrap_err();
+    // This client has not cached the policy, so its fallback limits stand in for it.
+    let local = cluster.builder().timeout(LONG).fallback_limit(limits).build().unwrap();
     for client in [&local, &allow] {
         // The first check after the kill may be sent on the dead connection. The client never bills such a check,
         // because the node might already have counted it. A cost of 0 keeps the totals the same either way.
@@ -98,11 +100,10 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
             ([("a", 5), ("b", 5)].into(), 4.into()),
             ([("a", 8), ("b", 5)].into(), [("b", 9)].into()),
             ([("a", 1)].into(), 3.into()),
+            ([("a", 1)].into(), [("b", 1)].into()),
         ] {
             reserve(reserved).await.commit(actual).await.unwrap();
         }
-        let rejected = reserve([("a", 1)].into()).await.commit(Cost::from([("b", 1)])).await;
-        assert_eq!(rejected.unwrap_err().code(), Some("unknown_limit"));
         // The second reservation fits only if the failure of the first has freed its cost.
         drop(reserve(60.into()).await);
         reserve(60.into()).await.record([("a", 1)]);
@@ -135,7 +136,7 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
 
     cluster.call("start 1").await;
     assert!(local.flush().await && allow.flush().await);
-    assert_eq!(read_totals(&local, "r").await, [48, 38]);
+    assert_eq!(read_totals(&local, "r").await, [50, 40]);
     assert_eq!([read_totals(&local, "x").await, read_totals(&local, "y").await], [[0, 0], [0, 4]]);
     assert_eq!(read_totals(&local, "c").await, [1_100, 1_002]);
     wait_for("the commit is resent", async || short_timeout_client.flush().await).await;
@@ -145,9 +146,10 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
 #[tokio::test]
 async fn billing_token_can_change_the_plan_of_a_customer_and_read_the_change_in_the_usage_log() {
     let cluster = Cluster::start(1).await;
-    let limit = json!({"name": "a", "requests": 1, "period": "year", "metered": true});
+    let limit =
+        json!({"name": "a", "requests": 0, "period": "year", "metered": true, "soft": true});
     cluster.admin("policies/api", json!({"limits": limit})).await;
-    cluster.admin("policies/api/plans/payg", json!({"limits": {"a": {"soft": true}}})).await;
+    cluster.admin("policies/api/plans/payg", json!({"limits": {"a": {"requests": 1}}})).await;
     let url = cluster.call("run tokens create shop --scope=billing --connection-string").await;
     let billing = Builder::new(url.parse().unwrap()).timeout(LONG).log_binding("tallykeep.usage");
     let billing = billing.build().unwrap();

@@ -67,7 +67,9 @@ async fn assert_limits_are_enforced(cluster: &Cluster, client: &Client) {
     }
     assert!((3_500..=3_600).contains(&decisions[6].retry_after_s.unwrap()));
     assert_eq!(client.check(Check::new("i", None).limits(FIVE)).await.unwrap().remaining, 4);
-    client.reset("i", "login", None).await.unwrap();
+    for existed in [true, false] {
+        assert_eq!(client.reset("i", "login", None).await.unwrap(), existed);
+    }
     assert_eq!(client.check(Check::new("i", "login").limits(FIVE)).await.unwrap().remaining, 4);
 
     // A check that specifies no limit uses the stored policy of its type, so it fails until that policy exists.

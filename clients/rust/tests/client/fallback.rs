@@ -274,6 +274,70 @@ async fn client_enforces_the_cached_limits_of_each_customer_during_an_outage() {
 }
 
 #[tokio::test]
+async fn block_that_the_client_has_seen_holds_in_an_outage_until_it_expires_or_is_lifted() {
+    let cluster = Cluster::start(1).await;
+    cluster.call("run policy put login 3/1h").await;
+    let [local, allow] = [Fallback::Local, Fallback::Allow]
+        .map(|one| cluster.builder().timeout(LONG).fallback(one).build().unwrap());
+    let change = async |identifier, change| {
+        local.change_terms(identifier, "login", change).await.unwrap();
+    };
+    let by_policy = |identifier| Check::new(identifier, "login");
+    let own = |identifier| by_policy(identifier).limits(TWO);
+    for identifier in ["own", "policy", "atomic", "reserved", "lifted", "lifted in a list"] {
+        change(identifier, json!({"block": {}})).await;
+    }
+    for check in [own("own"), by_policy("policy"), by_policy("lifted"), own("lifted in a list")] {
+        assert!(!local.check(check.clone()).await.unwrap().allowed);
+        assert!(!allow.check(check).await.unwrap().allowed);
+    }
+    local.check_all(&[own("bystander"), own("atomic")]).await.unwrap();
+    drop(local.reserve_all(&[own("reserved")], LONG, OnExpiry::Release).await.unwrap());
+    local.charge(own("own"), None).await.unwrap();
+    for identifier in ["lifted", "lifted in a list"] {
+        change(identifier, json!({"remove": ["block"]})).await;
+    }
+    assert!(local.check(own("lifted")).await.unwrap().allowed);
+    assert!(!local.check_all(&[own("lifted in a list"), own("own")]).await.unwrap().allowed);
+    let end_ms = (UNIX_EPOCH.elapsed().unwrap().as_secs() + 4) * 1_000;
+    change("brief", json!({"block": {"expiresTime": end_ms}})).await;
+    assert!(!local.check(own("brief")).await.unwrap().allowed);
+
+    cluster.signal(1, "KILL").await;
+    for identifier in ["own", "policy", "atomic", "reserved"] {
+        for check in [own(identifier), by_policy(identifier)] {
+            let denial = local.check(check.clone()).await.unwrap();
+            assert_eq!((denial.allowed, denial.retry_after_ms), (false, None), "{check:?}");
+            assert!(allow.check(check).await.unwrap().allowed);
+        }
+    }
+    for identifier in ["bystander", "lifted", "lifted in a list"] {
+        assert_eq!(count_allowed(&local, identifier, "login", Some(TWO)).await, 2, "{identifier}");
+    }
+    assert_eq!(count_allowed(&local, "lifted", "login", None).await, 1);
+    assert_eq!(count_allowed(&local, "own", "other", Some(TWO)).await, 2);
+    wait_for("the block expires", async || local.check(own("brief")).await.unwrap().allowed).await;
+    assert!(UNIX_EPOCH.elapsed().unwrap().as_millis() + 100 >= end_ms.into());
+}
+
+#[tokio::test]
+async fn new_time_zone_continues_a_local_count_but_two_zones_in_one_request_keep_two() {
+    let client = Client::new([dead_endpoint().await]).unwrap();
+    let daily = |zone: &str| Limit {
+        period: Some(Period::Day),
+        time_zone: Some(zone.to_owned()),
+        ..Limit::new(3, 0)
+    };
+    for (zone, passed) in [("Europe/Berlin", 3), ("Europe/Paris", 0)] {
+        assert_eq!(count_allowed(&client, "a", "t", Some(daily(zone))).await, passed);
+    }
+    let zones = || ["UTC", "Asia/Tokyo"].map(daily);
+    assert_eq!(client.check(Check::new("b", "t").limits(zones())).await.unwrap().remaining, 2);
+    let checks = zones().map(|limit| Check::new("c", "t").limits(limit));
+    assert_eq!(client.check_all(&checks).await.unwrap().remaining, 2);
+}
+
+#[tokio::test]
 async fn denial_during_an_outage_has_a_retry_delay_only_if_a_retry_could_succeed() {
     let builder = Client::builder([dead_endpoint().await]);
     let month = Limit { period: Some(Period::Month), ..Limit::new(2, 0) };

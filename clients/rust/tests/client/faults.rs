@@ -169,7 +169,7 @@ async fn refused_connections_fail_a_check_at_once_but_are_retried_for_commits_an
     let elapsed = tokio::join!(
         client.reservation("r").commit(Cost::All(1)).map(elapsed),
         client.reservation("r").release().map(elapsed),
-        waiting.reset("a", None, None).map(elapsed),
+        waiting.reset("a", None, None).map(|result| elapsed(result.map(drop))),
     );
     // Each call must keep retrying for more than 200 ms. It may give up before its 1 s timeout, if too little time
     // remains for another retry.

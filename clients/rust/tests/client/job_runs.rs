@@ -32,6 +32,8 @@ async fn start(fallback: Fallback, replies: Vec<(u16, &'static str)>) -> (FakeNo
 #[tokio::test]
 async fn job_run_is_denied_with_a_retry_time_if_the_cluster_cannot_confirm_it_now() {
     for (fallback, replies) in [
+        (Fallback::Local, vec![OUTAGE]),
+        (Fallback::Local, vec![EXPIRED, OUTAGE]),
         (Fallback::Deny, vec![OUTAGE]),
         (Fallback::Deny, vec![EXPIRED, OUTAGE]),
         (Fallback::Allow, vec![EXPIRED, (503, "not_yet_supported")]),
@@ -48,13 +50,10 @@ async fn job_run_is_denied_with_a_retry_time_if_the_cluster_cannot_confirm_it_no
 
 #[tokio::test]
 async fn job_that_starts_during_an_outage_confirms_its_expired_reservation_afterwards() {
-    for fallback in [Fallback::Local, Fallback::Allow] {
-        let (node, client) = start(fallback, vec![OUTAGE, EXPIRED, ACTIVE]).await;
-        let _job_run = client.reservation("job").confirm().await.unwrap();
-        let is_confirmed =
-            async || node.requests().iter().any(|one| one.path.ends_with("/confirm"));
-        wait_for("the reservation is confirmed", is_confirmed).await;
-    }
+    let (node, client) = start(Fallback::Allow, vec![OUTAGE, EXPIRED, ACTIVE]).await;
+    let _job_run = client.reservation("job").confirm().await.unwrap();
+    let is_confirmed = async || node.requests().iter().any(|one| one.path.ends_with("/confirm"));
+    wait_for("the reservation is confirmed", is_confirmed).await;
 }
 
 #[tokio::test]

@@ -9,11 +9,14 @@ mod faults;
 mod isolation;
 mod job_runs;
 mod manual;
+mod metered;
 mod mistakes;
 mod nodes;
 mod outages;
+mod pending;
 mod reservations;
 mod scenarios;
+mod selling;
 #[cfg(feature = "rustls")]
 mod tls;
 mod unacknowledged;

@@ -16,11 +16,11 @@ use crate::nodes::Cluster;
 use crate::reservations::{LONG, accept, read_settlements};
 use crate::unbilled::Unbilled;
 
-/// Starts a node whose policy `api` has the metered limits `a` and `b`.
+/// Starts a node whose policy `api` has the soft metered limits `a` and `b`.
 async fn start_cluster() -> Cluster {
     let cluster = Cluster::start(1).await;
     let limits = ["a", "b"]
-        .map(|name| json!({"name": name, "requests": 1000, "period": "year", "metered": true, "alertPercents": [90]}));
+        .map(|name| json!({"name": name, "requests": 1000, "period": "year", "metered": true, "soft": true, "alertPercents": [90]}));
     cluster.admin("policies/api", json!({"limits": limits})).await;
     cluster
 }
@@ -196,20 +196,6 @@ async fn job_that_can_never_be_confirmed_logs_the_reason() {
 }
 
 #[tokio::test]
-async fn outage_warning_recommends_a_fallback_limit_unless_there_is_one() {
-    Unbilled::capture();
-    for limit in [None, Some(Limit::new(1, 60_000))] {
-        let code = format!("outage_with_limit_{}", limit.is_some());
-        let reply = problem(503, &code, "retry-after: 3600\r\n");
-        let node = FakeNode::start(move |_, _| reply.clone()).await;
-        let client = Client::builder([&node.endpoint]).fallback_limit(limit.clone());
-        let decision = client.build().unwrap().check(Check::new("a", "api")).await.unwrap();
-        assert_eq!(decision.allowed, limit.is_some());
-        assert_eq!(find_line(&code).contains("fallback_limit"), limit.is_none());
-    }
-}
-
-#[tokio::test]
 async fn rejected_commit_is_resent_without_the_unknown_limits_even_after_an_outage() {
     Unbilled::capture();
     let cases = [
@@ -247,7 +233,7 @@ async fn rejected_commit_is_resent_without_the_unknown_limits_even_after_an_outa
 async fn record_wrong_costs(client: &Client, prefix: &str) -> Vec<(String, [u64; 2])> {
     let only_a = || Cost::from([("a", 10)]);
     let cases: [(Cost, Cost, _, _); 6] = [
-        (only_a(), [("a", 3), ("b", 2)].into(), [3, 0], [3, 0]),
+        (only_a(), [("a", 3), ("b", 2), ("typo", 1)].into(), [3, 2], [3, 2]),
         (only_a(), [("a", 3), ("typo", 2)].into(), [3, 0], [3, 0]),
         (only_a(), [("a", 3), ("", 2)].into(), [3, 0], [3, 0]),
         (only_a(), [("typo", 2)].into(), [10, 0], [0, 0]),
@@ -280,13 +266,13 @@ async fn usage_is_still_billed_if_the_recorded_cost_is_invalid() {
     let mut bills = record_wrong_costs(&client, "online").await;
 
     let id = reserve(&client, "job", [("a", 10)]).await.into_id();
-    let error = client.reservation(&id).commit(Cost::from([("a", 3), ("b", 2)])).await.unwrap_err();
+    let error = client.reservation(&id).commit(Cost::from([("a", 3), ("c", 2)])).await.unwrap_err();
     assert_eq!((error.kind(), error.may_be_applied()), (ErrorKind::Request, false));
     let mut job_run = client.reservation(&id).confirm().await.unwrap();
-    job_run.record([("a", 4), ("b", 2)]);
+    job_run.record([("a", 4), ("c", 2)]);
     assert_eq!(job_run.commit(None).await.unwrap_err().code(), Some("unknown_limit"));
     assert_eq!(read_totals(&client, "job").await, [4, 0]);
-    assert!(find_line(&id).contains(r#"Not billed: {"b":2}"#));
+    assert!(find_line(&id).contains(r#"Not billed: {"c":2}"#));
     assert!(client.flush().await);
 
     cluster.signal(1, "KILL").await;

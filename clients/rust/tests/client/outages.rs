@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use serde_json::Value;
 use tallykeep_client::{Check, Client, Cost, Fallback, Limit, OnExpiry};
 
 use crate::fake::{ALLOWED, FakeNode, Reply, problem};
@@ -13,11 +14,12 @@ use crate::unbilled::Unbilled;
 use crate::wait::wait_for;
 
 /// Returns the costs that are logged as possibly billed for `identifier`, in ascending order.
-fn list_doubtful_costs(identifier: &str) -> Vec<u64> {
+pub(crate) fn list_doubtful_costs(identifier: &str) -> Vec<u64> {
     let lines = Unbilled::capture().find("may be billed already");
     let charges = lines.iter().map(|line| &line["unreported"]);
     let own = charges.filter(|charge| charge["identifier"] == identifier);
-    let mut costs: Vec<_> = own.map(|charge| charge["cost"].as_u64().unwrap()).collect();
+    let read = |cost: &Value| cost.get("credits").unwrap_or(cost).as_u64().unwrap();
+    let mut costs: Vec<_> = own.map(|charge| read(&charge["cost"])).collect();
     costs.sort_unstable();
     costs
 }

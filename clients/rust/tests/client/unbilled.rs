@@ -31,9 +31,11 @@ impl log::Log for Unbilled {
 
     fn log(&self, record: &log::Record<'_>) {
         let line = record.args().to_string();
-        if self.enabled(record.metadata()) {
+        if line.starts_with("tallykeep: ") {
+            // `pending.rs` tests the lines about pending work.
+        } else if self.enabled(record.metadata()) {
             self.0.lock().unwrap().push(line);
-        } else if ["a check is denied", "a recorded cost", "checks are decided"]
+        } else if ["a check is denied", "a recorded cost", "the cluster made no decision"]
             .iter()
             .any(|start| line.starts_with(start))
         {

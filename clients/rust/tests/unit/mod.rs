@@ -9,10 +9,11 @@ use std::time::{Duration, SystemTime};
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::limits::blocks::{Blocks, NEVER_MS};
 use crate::limits::limiter::parse_listed_limits;
 use crate::limits::outage::Outage;
 use crate::transport::retry_after::retry_after;
-use crate::{Algorithm, Error, Limit, NewEntry, Period, outside};
+use crate::{Algorithm, Check, Error, Limit, NewEntry, Period, outside};
 
 #[test]
 fn identifiers_are_escaped_and_shortened_only_if_invalid_or_too_long() {
@@ -88,4 +89,18 @@ fn client_stops_assuming_an_outage_after_5_s_unless_a_recovery_probe_is_in_fligh
     assert!(!outage.begin_probe(at(1_099), at(9_099)) && outage.begin_probe(at(1_100), at(9_100)));
     outage.record(None, at(1_100), at(1_200));
     assert!(outage.current_error(at(1_200)).is_none());
+}
+
+#[test]
+fn full_table_of_blocks_drops_expired_ones_first_and_keeps_the_newest() {
+    let blocks = Blocks::default();
+    let insert = |numbers: std::ops::Range<u32>, end_ms, now_ms| {
+        numbers.for_each(|one| blocks.insert(&Check::new(&one.to_string(), "t"), end_ms, now_ms));
+    };
+    let has = |one: &u32| blocks.find_end_ms(&Check::new(&one.to_string(), "t"), 10).is_some();
+    insert(20_000..25_000, 10, 0);
+    insert(0..10_000, NEVER_MS, 10);
+    assert_eq!((0..25_000).filter(has).count(), 10_000);
+    insert(10_000..10_010, NEVER_MS, 10);
+    assert!((0..25_000).filter(has).count() == 10_000 && has(&10_009));
 }
