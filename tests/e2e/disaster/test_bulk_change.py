@@ -112,16 +112,16 @@ def test_wrong_grant_is_repaired_by_revoking_it(machine):
     assert read_balance(machine, "core") == 0
 
 
-def test_wrong_plan_is_repaired_from_the_admin_audit_log(machine):
+def test_wrong_plan_is_repaired_from_the_usage_log(machine):
     machine.run("tallykeep plans put models team tokens=20000")
     machine.run("tallykeep terms plan models dart team")
     machine.run("tallykeep plans put models team tokens=20 --yes")
     charge(machine, "dart", 500)
     assert read_bill(machine, "dart") == (20, 0, 480)
 
-    query = find_command("operations/tokens.md#who-did-what", "query").splitlines()[0]
-    wrong = next(one for one in parse_details(machine.run(query), "policies.put") if "what" in one)
-    tokens = wrong["what"]["before"]["limits"]["tokens"]["requests"]
+    # The example's setup has stored three other plans.
+    *_, wrong = read_changes(machine, "plan", "models", count=5)
+    tokens = wrong["before"]["limits"]["tokens"]["requests"]
     machine.run(f"tallykeep plans put models team tokens={tokens}")
     repair_overage(machine, "dart")
     assert read_bill(machine, "dart") == (500, 0, 0)

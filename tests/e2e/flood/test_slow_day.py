@@ -92,7 +92,8 @@ def delay_syncs(disk):
 @pytest.fixture
 def cluster(disk):
     with installed_cluster(3, **disk[0]) as cluster:
-        cluster.run("policy", "put", "api", "calls=1000000/month,metered")
+        # The fallback serves a metered limit only if it is soft and has no cap.
+        cluster.run("policy", "put", "api", "calls=1000000/month,metered,soft")
         yield cluster
 
 

@@ -84,7 +84,10 @@ class Worker:
         """Returns the request paths of the audit entries that the Worker failed to deliver.
 
         The client library prints such entries to the console, so they appear in worker.log."""
-        return set(re.findall(r'"path":"(.*?)"', (self.host.folder / "worker.log").read_text()))
+        lines = (self.host.folder / "worker.log").read_text().splitlines()
+        # A pending entry is still resent, and is printed again if the client gives it up.
+        given_up = "\n".join(line for line in lines if "pending entry:" not in line)
+        return set(re.findall(r'"path":"(.*?)"', given_up))
 
 
 class Shop:

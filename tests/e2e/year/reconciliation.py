@@ -94,7 +94,8 @@ def assert_statements_equal_what_was_served(year):
             if statement["incomplete"]:
                 continue
             own = [visit for visit in visits if month.includes(visit.time)]
-            served = sum(visit.cost for visit in own if visit.is_counted and visit.is_allowed)
+            assert all(visit.is_counted for visit in own if visit.is_allowed)
+            served = sum(visit.cost for visit in own if visit.is_allowed)
             # A check without a response may still have been billed
             # (docs/reference/client-behaviour.md).
             undecided = sum(visit.cost for visit in own if not visit.is_counted)
