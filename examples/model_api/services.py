@@ -14,9 +14,8 @@ TYPE = "models"
 # Nothing renews a hold in the queue. A job that waits longer is decided again when it starts.
 JOB_TTL_MS = 60 * 60_000
 
-# The client connects to TALLYKEEP_URL. Its timeout outlasts an election. During a longer outage it
-# denies all calls, because it cannot know a customer's credits.
-cluster = AsyncClient(timeout_s=15, fallback="deny", log_binding="tallykeep.usage")
+# The client connects to TALLYKEEP_URL. Only `query` and `read_feed` use the binding.
+cluster = AsyncClient(log_binding="tallykeep.usage")
 
 database = sqlite3.connect(os.environ["DATABASE"], isolation_level=None)
 database.row_factory = sqlite3.Row

@@ -4,7 +4,7 @@ import time
 
 from tallykeep import Client
 
-client = Client(fallback="deny")
+client = Client()
 
 
 def import_customer(

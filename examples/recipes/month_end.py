@@ -6,7 +6,7 @@ from typing import Any
 
 from tallykeep import Client
 
-client = Client(fallback="deny")
+client = Client()
 
 
 def schedule_month_end(customer: str, delay_s: float) -> int:

@@ -9,8 +9,7 @@ PRICES = {"tokens": 3, "images": 40_000}
 # costs its maximum.
 TTL_MS = 10 * 60_000
 
-# The default fallback does not know the wallet's balance.
-client = Client(fallback="deny")
+client = Client()
 
 
 def top_up(customer: str, payment: str, cents: int) -> None:
@@ -22,8 +21,8 @@ def top_up(customer: str, payment: str, cents: int) -> None:
 def compute_cost(**quantities: int) -> dict[str, int]:
     """Returns the cost by limit. Raises a KeyError for an unknown product."""
     total = sum(PRICES[name] * count for name, count in quantities.items())
-    # Every product is named, because a commit can name only limits that were
-    # reserved, and keeps the reserved cost of those that it omits.
+    # Every product is named, because a commit keeps the reserved cost of the
+    # limits that it omits.
     return dict.fromkeys(PRICES, 0) | quantities | {"credits": total}
 
 

@@ -6,8 +6,7 @@ from tallykeep import Client
 
 CREDITS_PER_SEAT = 10_000
 
-# The default fallback does not know what a team has spent.
-client = Client(fallback="deny")
+client = Client()
 
 
 def set_seats(

@@ -6,8 +6,7 @@ from tallykeep import Check, Client, Decision, Reservation
 # costs its maximum.
 TTL_MS = 10 * 60_000
 
-# The default fallback knows neither the balance nor what a member has spent.
-client = Client(fallback="deny")
+client = Client()
 
 
 def top_up(team: str, payment: str, credits: int) -> None:

@@ -4,8 +4,7 @@ import time
 
 from tallykeep import Check, Client, Decision, Reservation
 
-# The default fallback does not know what a customer has spent.
-client = Client(fallback="deny")
+client = Client()
 
 
 def reserve(

@@ -405,9 +405,10 @@ def test_subscriber_is_billed_for_exactly_the_tokens_used_even_if_the_leader_is_
             ("unused", idle.id, 700),
         ]
 
-    # Expect four low-balance notices: the balance fell to 150 once, and to 0 three times.
-    wait_for("all notices are queued", lambda: len(acme.notices()) >= 4)
-    assert acme.notices() == [150, 0, 0, 0]
+    # The balance fell to 150 once, and to 0 three times. Calls were denied at 9,000 and at 1,000.
+    # The fall from 9,000 has no notice of its own, because the balance had not risen since.
+    wait_for("all notices are queued", lambda: len(acme.notices()) >= 5)
+    assert acme.notices() == [150, 0, 9000, 0, 1000]
     # The history must list each event exactly once. An event's author is the name of the API token
     # that caused it, or None for an automatic event.
     events = acme.get("/history")["events"]
@@ -419,7 +420,7 @@ def test_subscriber_is_billed_for_exactly_the_tokens_used_even_if_the_leader_is_
         ("revocation", "model-api"): 1,
         ("refund", "model-api"): 2,
         ("correction", "model-api"): 1,
-        ("low_balance", None): 4,
+        ("low_balance", None): 5,
         ("statement", None): 3,
     }
 
@@ -613,7 +614,7 @@ def test_disconnected_callers_pay_only_for_the_tokens_served(
 
 
 def test_denial_has_a_retry_after_header_only_if_a_later_retry_could_succeed(
-    api: httpx2.Client, cluster: InstalledCluster, stop: Stop
+    api: httpx2.Client, cluster: InstalledCluster
 ) -> None:
     acme = Customer(api)
     acme.spend(600)
@@ -635,10 +636,29 @@ def test_denial_has_a_retry_after_header_only_if_a_later_retry_could_succeed(
     cluster.run("terms", "block", "models", acme.id)
     assert read_denial(acme.call(20)) == (403, None)
 
-    other = Customer(api)
+
+def test_outage_exceeds_no_allowance_and_starts_no_job(
+    api: httpx2.Client, cluster: InstalledCluster, stop: Stop, directory: Path
+) -> None:
+    acme, reseller = Customer(api), Customer(api)
+    reseller.subscribe(1, "pay-as-you-go", int(time.time() * 1000) - HOUR_MS)
+    reseller.spend(20)
+    acme.spend(600)
+    job = acme.queue("word " * 90, ANSWER_TOKENS)
+    attempts = "SELECT attempts, retry_time_ms > 0 FROM jobs WHERE id = ?"
+
     for id in cluster.ids:
         stop(id, signal.SIGKILL)
-    assert read_denial(other.call(20)) == (503, 1)
+    with run_worker(directory), closing(sqlite3.connect(directory / "model-api.db")) as database:
+        assert read_denial(acme.call(20)) == (503, 1)
+        # No worker could bill this job, although its limit is soft.
+        with pytest.raises(httpx2.HTTPStatusError, match="503"):
+            reseller.queue("word", ANSWER_TOKENS)
+        wait_for("the job is postponed", lambda: database.execute(attempts, [job]).fetchone()[1])
+        assert database.execute(attempts, [job]).fetchone()[0] == 0
+        cluster.start(*cluster.ids)
+        assert acme.wait_for_job(job)["tokens"] == 100
+    wait_for("the job is billed", lambda: acme.balance() == (300, 0))
 
 
 def test_refund_that_reaches_a_bound_logs_a_warning() -> None:

@@ -8,7 +8,7 @@ import { Redis } from "ioredis";
 import { Client, ReservationError } from "../../../clients/js/dist/index.js";
 
 const valkey = new Redis(process.env.VALKEY_URL, { maxRetriesPerRequest: null });
-const client = new Client({ fallback: "deny", timeoutMs: 30_000 });
+const client = new Client({ timeoutMs: 30_000 });
 
 async function runJob({ data: job, attemptsMade, opts }) {
   const id = job.reservation;

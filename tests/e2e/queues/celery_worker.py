@@ -17,7 +17,7 @@ app = Celery(broker=os.environ["VALKEY_URL"])
 # A worker that starts takes over the unacknowledged jobs that are older than this.
 app.conf.broker_transport_options = {"visibility_timeout": 0.1}
 valkey = Redis.from_url(os.environ["VALKEY_URL"], decode_responses=True)
-client = Client(fallback="deny", timeout_s=30)
+client = Client(timeout_s=30)
 
 
 @app.task(name="job", bind=True, acks_late=True, reject_on_worker_lost=True, max_retries=2)

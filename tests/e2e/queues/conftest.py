@@ -125,7 +125,7 @@ def shop(request, cluster, tmp_path):
     environment = {"TALLYKEEP_URL": url, "VALKEY_URL": f"redis://127.0.0.1:{port}"}
     servers.spawn("valkey", ["valkey-server", "--bind", "127.0.0.1", "--port", port])
     request.addfinalizer(servers.kill)
-    with Client(url, fallback="deny", timeout_s=30) as client:
+    with Client(url, timeout_s=30) as client:
         shop = request.param(client, servers, environment)
         wait_for("Valkey is ready", shop.valkey.ping)
         yield shop
