@@ -110,3 +110,20 @@ test("a process that is killed in an outage leaves its entries, usage and commit
   await Promise.all([once(child, "close"), stop(child, "SIGKILL")]);
   assert.deepEqual(["entry", "charge", "commit"].map(count), [200, 1, 1]);
 });
+
+test("a console that is forwarded to the audit log does not mark the echo of a pending line", async (t) => {
+  const node = await startNode(t);
+  const lines = [];
+  const forward = t.mock.method(console, "error", (line) => {
+    lines.push(line);
+    if (line.startsWith("tallykeep: pending")) node.client.logInBackground({ ...entry("echo"), details: { line } });
+  });
+  await node.client.logInBackground(entry("first"));
+  await node.client.logInBackground(entry("second"));
+  forward.mock.restore();
+  assert.ok(lines.includes(mark("entry", entry("second"))));
+  assert.ok(selectPending(lines).length < 10, `${lines.length} lines`);
+  captureErrors(t);
+  t.mock.method(console, "log", () => {});
+  await node.client.close();
+});

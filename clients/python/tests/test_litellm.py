@@ -376,6 +376,8 @@ def test_token_estimate_is_none_for_a_free_call(call: dict[str, Any]) -> None:
         {"call_type": "ainvented_later"},
         {"call_type": "pass_through_endpoint", "route": "/cohere/v1/chat", "message": "hi"},
         {"call_type": "pass_through_endpoint", "route": "/openai/files/../runs", "thread": {}},
+        {"call_type": "pass_through_endpoint", "route": "/mistral/conversations", "inputs": "hi"},
+        {"call_type": "pass_through_endpoint", "route": "/assemblyai/lemur/v3", "questions": ["a"]},
         {"call_type": "pass_through_endpoint", "route": "/milvus/../openai/x", "thread": {}},
         {"call_type": "pass_through_endpoint", "route": "/openai/v1/responses", "websocket": True},
         {"call_type": "allm_passthrough_route", "endpoint": "invoke", "json": {"inputText": "hi"}},

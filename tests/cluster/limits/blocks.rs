@@ -118,6 +118,15 @@ async fn blocking_and_unblocking_an_address_also_applies_to_its_network() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocking_an_address_does_not_shorten_the_block_of_its_network() {
+    let cluster = TestCluster::start_single().await;
+    cluster.command_ok("terms block api 2001:db8::1").await;
+    cluster.command_ok("terms block api 2001:db8::2 --expires-in 10m").await;
+    let path = "/terms?type=api&identifier=2001:db8:0:0::%2F64";
+    assert_eq!(cluster.api().get(1, path).await.json()["block"], json!({"expiresTime": null}));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reset_of_an_address_also_applies_to_its_network_unless_it_has_the_form_of_the_guide() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();

@@ -66,9 +66,9 @@ class Policies:
 
 
 def _is_block(stage: Stage) -> bool:
-    """The cluster lists a block as a single unnamed limit of 0 requests."""
+    """The cluster lists a block as a single unnamed limit of 0 requests a second."""
     match stage.get("limits"):
-        case [{"requests": 0} as limit]:
+        case [{"requests": 0, "windowMs": 1_000} as limit]:
             return not any(map(limit.get, ("name", "metered", "soft")))
     return False
 

@@ -73,8 +73,8 @@ _STORAGE_ROUTE = re.compile(
     r"|search|cancel)"
 )
 _SERVICE_ROUTE = re.compile(
-    r"/((eu\.)?assemblyai|azure_speech|comprehendmedical|deepgram|langfuse|milvus|opensearch"
-    r"|transcribe)(/[\w:@-][\w.:@-]*)*/?"
+    r"/((eu\.)?assemblyai(?!.*/lemur)|azure_speech|comprehendmedical|deepgram|langfuse|milvus"
+    r"|opensearch|transcribe)(/[\w:@-][\w.:@-]*)*/?"
 )
 # Fields that start a job, whose prompts are elsewhere and whose usage is not in the response.
 _JOBS = ("input_file_id", "batch", "assistant_id", "data_source", "training_file")
@@ -193,7 +193,8 @@ def _pass_through_tokens(call: Call) -> int | None:
     if _get_values(call, _INPUTS) and not _get_values(call, ("requests",)):
         bounds = next((of for part, of in _ROUTE_BOUNDS.items() if part in route), _CHAT)
         return _prompt_tokens(call) + _output_tokens(call, bounds)
-    if _STORAGE_ROUTE.fullmatch(route) or not has_body:
+    # Mistral's `/conversations` generates text from `inputs`, whereas OpenAI's only stores items.
+    if not has_body or (_STORAGE_ROUTE.fullmatch(route) and not _get_values(call, ("inputs",))):
         return None
     raise uncountable(call, route)
 

@@ -89,9 +89,14 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
         }
         mismatch => mismatch.map(|mismatch| mismatch.reason),
     };
-    let network_change = extend_block_to_network(&change);
+    let mut network_change = extend_block_to_network(&change);
     if let Some(network) = &network_change {
         scope.allowed_limiter(Some(r#type), &network.identifier)?;
+        // Another address of the network may be blocked for longer.
+        let (current, _) = read_terms(&api, namespace, r#type, &network.identifier).await?;
+        let [old_end, new_end] = [current.entry.terms.block, network.block]
+            .map(|block| block.map(|it| it.expires_time.unwrap_or(u64::MAX)));
+        network_change.take_if(|_| new_end.is_some() && old_end > new_end);
     }
     let build_operation = |change| {
         let author = scope.restrictions.token_name();
