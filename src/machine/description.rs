@@ -152,6 +152,9 @@ impl Command {
             Self::Several { operations, .. } => (1, operations),
             // A node that does not support the new version must stop here.
             Self::Raise { version } => (*version, &[]),
+            Self::Seed(seed) if seed.file.policies.iter().any(|it| it.author.is_some()) => {
+                (SINCE_0_6, &[])
+            }
             Self::Seed(seed) => {
                 let limits = seed.file.policies.iter().flat_map(|policy| &policy.limits);
                 (find_limits_version(limits), &[])

@@ -64,7 +64,8 @@ def test_django_under_gunicorn_counts_and_logs_each_request_once(
     log = capfd.readouterr().err
     assert "Traceback" not in log, log
     # At exit, the worker gives up resending, and writes the undelivered entry to its error log.
-    assert log.count('"action":"undelivered"') == 1, log
+    plain_lines = [line for line in log.splitlines() if line.startswith("{")]
+    assert sum('"action":"undelivered"' in line for line in plain_lines) == 1, log
     with Client(cluster.url, timeout_s=60) as client:
         logged = sorted(int(entry.action) for entry in client.query(type=type).entries)
     assert counts == logged == list(range(1, 24))

@@ -138,7 +138,7 @@ def test_every_time_accepts_a_datetime_or_fractional_milliseconds_but_not_second
 
     def check(time: Any) -> Any:
         limit = Limit(1, period="week", time_zone=ZoneInfo("UTC"), anchor_time_ms=time)
-        return client.check(unique_name(), type, limits=[limit])
+        return client.check(unique_name(), limits=[limit])
 
     def grant(time: Any) -> Any:
         name = unique_name()
@@ -194,7 +194,7 @@ def test_anchor_time_is_rounded_down_to_the_second(client: Any, type: str) -> No
     for anchor in anchors:
         terms = client.change_terms("a", type, billing_period={"anchorTime": anchor})
         assert terms["billingPeriod"]["anchorTime"] == second_ms
-        decision = client.check("b", type, limits=[Limit(9, period="day", anchor_time_ms=anchor)])
+        decision = client.check(unique_name(), limits=[Limit(9, period="day", anchor_time_ms=anchor)])
         assert decision.reset_time_ms == second_ms + 24 * HOUR_MS
     block = {"expiresTime": late_ms + HOUR_MS}
     assert client.change_terms("a", type, block=block)["block"] == block
@@ -292,9 +292,10 @@ def test_denial_is_false_and_an_allowed_request_is_true(client: Any) -> None:
 
 
 def test_blocked_identifier_is_denied_without_waiting_even_with_limits_in_the_request(
-    client: Any, type: str
+    client: Any, cluster: InstalledCluster, type: str
 ) -> None:
     client.change_terms("a", type, block={})
+    put_policy(cluster, type, {"limits": [MINUTE], "confirm": True})
     decision = client.check("a", type, requests=1, window_ms=HOUR_MS, wait_s=3600)
     assert (bool(decision), decision.reason, decision.retry_after_s) == (False, "blocked", None)
 
@@ -333,7 +334,7 @@ def test_check_that_can_never_be_allowed_is_denied_and_logs_why(
     ]
     calls: list[Any] = [
         partial(client.check, "a", type),
-        partial(client.check, "a", type, limits=limits),
+        partial(client.check, "a", f"{type}-unmetered", limits=limits),
         partial(client.check, "a", type, wait_s=0.5),
         partial(client.reserve, "a", type),
         lambda cost: client.check_all([Check("b", type), Check("a", type, cost=cost)]),

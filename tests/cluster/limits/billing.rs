@@ -208,7 +208,8 @@ async fn token_with_the_billing_scope_can_read_the_usage_log_but_no_other_log() 
         json!([entry["action"], entry["details"]["author"], entry["details"]["total"]])
     };
     assert_eq!(
-        Value::from_iter(usage_log(&shop).await.iter().map(summarize)),
+        // The policy comes first.
+        Value::from_iter(usage_log(&shop).await.iter().skip(1).map(summarize)),
         json!([
             ["statement", "app", 10],
             ["correction", "app", 5],

@@ -50,7 +50,7 @@ async fn errors_name_the_mistake_in_the_terms_of_the_request() {
     for (path, body, part) in [
         ("/check", json!({"cost": 100}), excess),
         ("/reserve", json!({"cost": 100}), r#"as in {"tokens":100}"#),
-        ("/check", json!({"cost": 6, "config": config}), r#"the limit "1m", which allows 5"#),
+        ("/check", json!({"cost": 1, "config": config}), "without downtime"),
         ("/check", json!({"cost": {"token": 1}}), unknown),
         ("/charge", json!({"cost": {"token": 1}}), unknown),
         ("/refund", json!({"amount": {"token": 1}}), unknown),
@@ -93,6 +93,9 @@ async fn errors_name_the_mistake_in_the_terms_of_the_request() {
         assert!(response.status == 400 && detail.contains(part), "{path} {body}: {detail}");
         assert!(!detail.contains("struct") && !detail.contains("column"), "{detail}");
     }
+    let own = json!({"type": "other", "identifier": "acme", "cost": 6, "config": config});
+    let error = api.post(1, "/check", own.to_string()).await.text();
+    assert!(error.contains(r#"the limit \"1m\", which allows 5"#), "{error}");
     let batch = json!({"checks": [{"type": "api", "identifier": "acme", "cost": 100}]});
     let results = api.post(1, "/check/batch", batch.to_string()).await.json();
     assert!(results["results"][0]["detail"].as_str().unwrap().starts_with(excess), "{results}");
@@ -105,7 +108,7 @@ async fn errors_name_the_mistake_in_the_terms_of_the_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_commit_lists_the_limits_that_were_not_reserved_on_every_node() {
+async fn rejected_commit_lists_the_unknown_limits_on_every_node() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     cluster
@@ -121,7 +124,7 @@ async fn rejected_commit_lists_the_limits_that_were_not_reserved_on_every_node()
         let batch = api.post(node, "/settle/batch", batch.to_string()).await.json();
         for problem in [&single, &batch["results"][0]] {
             assert_eq!(problem["code"], "unknown_limit");
-            assert_eq!(problem["unknownLimits"], json!(["input", "typo"]));
+            assert_eq!(problem["unknownLimits"], json!(["typo"]));
         }
     }
 }

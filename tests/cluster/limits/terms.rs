@@ -120,7 +120,8 @@ async fn billing_token_can_change_the_terms_of_its_customers_but_not_the_policy(
         ])
     };
     assert_eq!(
-        Value::from_iter(usage_log(api).await.iter().map(summarize)),
+        // The policy and its plan come first.
+        Value::from_iter(usage_log(api).await.iter().skip(2).map(summarize)),
         json!([
             ["terms", "shop", null, "pro"],
             ["terms", "support", "pro", "pro"],

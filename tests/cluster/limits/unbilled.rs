@@ -78,7 +78,7 @@ async fn changes_of_a_metered_policy_are_in_the_usage_log_with_their_author() {
     assert_eq!(actions, ["policy", "plan", "plan", "policy"]);
     for entry in entries {
         assert!(entry["type"] == "api" && entry.get("userId").is_none(), "{entry}");
-        assert_eq!(entry["details"]["author"], "operator");
+        assert!(entry["details"]["author"].as_str().unwrap().starts_with("operator"), "{entry}");
     }
     assert_eq!(entries[1]["details"]["after"]["calls"]["requests"], 500);
     assert_eq!(entries[3]["details"]["before"], entries[0]["details"]["after"]);

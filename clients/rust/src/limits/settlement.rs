@@ -228,7 +228,8 @@ impl Settlement {
                 named.extend(costs.keys());
             }
         }
-        let to_work_cost = |amount| Cost::ByName(named.iter().map(|&name| (name.clone(), amount)).collect());
+        let to_work_cost =
+            |amount| Cost::ByName(named.iter().map(|&name| (name.clone(), amount)).collect());
         match stated {
             Some(Cost::All(amount @ 1..)) if !named.is_empty() => Some(to_work_cost(amount)),
             _ if self.action == Action::CommitFailed => {

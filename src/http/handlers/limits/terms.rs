@@ -118,7 +118,7 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
                 }
                 let verb = if change.block.is_some() { "blocked" } else { "unblocked" };
                 warnings.push(format!(
-                    "{}, which the middleware counts for this address, is {verb} too",
+                    "{}, as the clients' networkOf spells it, is {verb} too",
                     &*name
                 ));
             }
