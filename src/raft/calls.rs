@@ -68,6 +68,8 @@ pub fn add_routes(
     router.register(PRE_VOTE, inner, async |inner, from, request| {
         inner.gate.check_may_vote()?;
         let reply = inner.raft.pre_vote(request.into()).await.map_err(io::Error::other)?.into();
+        // Checked afterwards, because the request may have waited while this node was storing a vote.
+        inner.synced.check_election_is_over()?;
         inner.tie_breaker.record_reply(from, &reply);
         Ok(reply)
     });

@@ -128,6 +128,15 @@ impl SyncTracker {
         ends.map(|ends| ends.saturating_duration_since(Instant::now())).unwrap_or_default()
     }
 
+    /// Fails while this node must neither request nor grant a pre-vote. Only the voter knows that its disk is slow, so a
+    /// candidate with a fast disk would otherwise abandon the election that it is about to win.
+    pub(crate) fn check_election_is_over(&self) -> io::Result<()> {
+        match self.remaining_election_time().is_zero() {
+            true => Ok(()),
+            false => Err(io::Error::other("the previous election may still succeed")),
+        }
+    }
+
     /// Returns the term of the synced vote, and the index of the last synced entry.
     pub(crate) fn term_and_index(&self) -> (u64, u64) {
         let marks = self.marks.lock();

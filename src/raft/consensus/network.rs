@@ -290,11 +290,7 @@ impl NetVote<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        if !self.network.synced.remaining_election_time().is_zero() {
-            return Err(unreachable_error(io::Error::other(
-                "the previous election may still succeed",
-            )));
-        }
+        self.network.synced.check_election_is_over().map_err(unreachable_error)?;
         let tie_breaker = self.network.tie_breaker.granted_count();
         let reply = self.call_peer(PRE_VOTE, &request.into()).await?;
         if reply.is_granted && self.network.tie_breaker.granted_count() != tie_breaker {

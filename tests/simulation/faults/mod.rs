@@ -83,7 +83,7 @@ impl Faults {
                 63..70 => self.reset_connections(),
                 70..77 => self.shift_clocks(),
                 77..80 => self.slow_disk(),
-                80..82 => self.slow_all_disks(),
+                80..82 => self.stall_disks(),
                 // Without its last old member, the cluster would switch, and rightly reject the nodes that roll back.
                 82..86 if !upgrade.is_finished() => {}
                 82..86 => self.change_members(),
@@ -294,12 +294,15 @@ impl Faults {
         });
     }
 
-    /// Slows down the disks of all nodes alike, as shared storage does.
-    fn slow_all_disks(&mut self) {
+    /// Slows down every sync of one disk, or of all disks alike, as shared storage does.
+    fn stall_disks(&mut self) {
         let (delay, duration) =
             (self.random_duration(80, 1_000), self.random_duration(1_000, 10_000));
-        self.world.record_fault("all disks slow", format_args!("{delay:?}, for {duration:?}"));
-        self.hosts.iter().for_each(|host| host.disk.delay_syncs(delay));
+        let only = self.rng.random_bool(0.5).then(|| self.random_host());
+        let kind = if only.is_some() { "one disk slow" } else { "all disks slow" };
+        self.world.record_fault(kind, format_args!("{delay:?}, for {duration:?}"));
+        let slow = only.map_or(&self.hosts[..], |position| &self.hosts[position..=position]);
+        slow.iter().for_each(|host| host.disk.delay_syncs(delay));
         let hosts = self.hosts.clone();
         self.healing_tasks.spawn(async move {
             sleep(duration).await;

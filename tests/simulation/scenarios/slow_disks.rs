@@ -117,6 +117,14 @@ fn leader_is_kept_and_replaced_if_all_disks_take_a_second() {
 
 #[test]
 fn leader_is_replaced_if_either_follower_has_a_slow_disk() {
-    assert_failover([0, 1000, 0]);
-    assert_failover([0, 0, 1000]);
+    for delay_ms in [300, 650, 1000] {
+        assert_failover([0, delay_ms, 0]);
+        assert_failover([0, 0, delay_ms]);
+    }
+}
+
+#[test]
+fn leader_is_replaced_if_each_disk_has_another_speed() {
+    assert_failover([300, 1000, 50]);
+    assert_failover([1000, 300, 650]);
 }
