@@ -309,6 +309,8 @@ impl Settings {
             id = 1
             data = ""
             peer_listen = "127.0.0.1:0"
+            # A start writes two write-ahead logs of this size.
+            snapshot_log_bytes = 1048576
             nodes = [{{ id = 1, http = "{listen}", peer = "127.0.0.1:{peer_port}" }}]
             # The guide's `RATE_LIMITS`.
             policies = [{{ type = "wix", limits = ["100/60s"] }}, {{ type = "gamma", limits = ["50/60s"] }}]

@@ -5,6 +5,7 @@
 //! ones, but only those that it has created since it was opened. So two logs of the final length are created at
 //! startup, and then used alternately.
 
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use rocksdb::{ColumnFamily, DB, FlushOptions, WriteBatch};
@@ -19,6 +20,8 @@ const CHUNK_BYTES: usize = 16 * 1024;
 /// Number of chunks between syncs while a log is preallocated. A single sync of the whole log would delay other nodes
 /// that use the same disk.
 const CHUNKS_PER_SYNC: usize = 64;
+/// After a sync that takes this long, the rest of the logs is written without syncs in between.
+const SLOW_SYNC: Duration = Duration::from_millis(30);
 /// A key that never has a row. Deleting it makes the memtable non-empty, so that a flush is not skipped.
 const DUMMY_KEY: &[u8] = b"nothing";
 
@@ -47,12 +50,16 @@ pub(crate) fn overwrite(db: &DB, families: &[&ColumnFamily]) -> io::Result<()> {
 pub(crate) fn preallocate(db: &DB, families: &[&ColumnFamily], bytes: usize) -> io::Result<()> {
     let failed = |error| rocks::to_io_error("extend the write-ahead logs of", db.path(), &error);
     let blank = vec![0; CHUNK_BYTES.min(bytes)];
+    let mut is_slow = false;
     for _ in 0..RECYCLED {
         for number in 1..=bytes.div_ceil(CHUNK_BYTES) {
             let mut batch = WriteBatch::default();
             batch.put_log_data(&blank);
             db.write(batch).map_err(failed)?;
-            db.flush_wal(number % CHUNKS_PER_SYNC == 0).map_err(failed)?;
+            let began = Instant::now();
+            let is_synced = number % CHUNKS_PER_SYNC == 0 && !is_slow;
+            db.flush_wal(is_synced).map_err(failed)?;
+            is_slow |= is_synced && began.elapsed() >= SLOW_SYNC;
         }
         let mut batch = WriteBatch::default();
         batch.delete_cf(families[0], DUMMY_KEY);
