@@ -491,8 +491,13 @@ async fn start_raft_node(
     clock: Arc<SystemClock>,
     dial: Arc<dyn Dial>,
 ) -> Result<Node, ServeError> {
+    let began = std::time::Instant::now();
+    let data = settings.data.display();
+    tracing::info!(%data, "opening the state and the Raft log, which waits for some 40 syncs of the disk");
     let stores = open_stores(settings).await;
     let (log, state, snapshots) = stores.map_err(|error| startup_error(settings, error, None))?;
+    let elapsed_ms = began.elapsed().as_millis() as u64;
+    tracing::info!(elapsed_ms, "opened the data: applying the Raft log since the last flush");
     let raft = raft_settings(settings);
     let monitor = state.corruption_monitor().clone();
     let node = Node::start(raft, clock, dial, Arc::new(log), Arc::new(state), snapshots).await;
@@ -567,7 +572,9 @@ pub(crate) async fn open_stores_unchecked(settings: &Settings) -> io::Result<Sto
         let state = StateStore::open(&dir.join("state"), options)?;
         let log = LogStore::open(&dir.join("log"), state.flushed(), purge_bytes)?;
         log.set_monitor(state.corruption_monitor());
-        Ok((log, state, Snapshots::open(&dir)?))
+        let snapshots = Snapshots::open(&dir)?;
+        state.set_snapshots(&snapshots);
+        Ok((log, state, snapshots))
     };
     tokio::task::spawn_blocking(open).await.map_err(io::Error::other)?
 }

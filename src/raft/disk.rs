@@ -1,8 +1,8 @@
 //! Monitoring of free disk space.
 //!
-//! A write that fails for lack of space stops the node, because it is unknown how much of the write is on disk. So each
-//! node keeps a reserve of free space for essential writes, such as the removal of expired rows. The node resumes
-//! automatically once there is space again.
+//! A write of the Raft log that fails for lack of space stops the node, because it is unknown how much of the write is on
+//! disk. The state applies no entries while it cannot be flushed. So each node keeps a reserve of free space for
+//! essential writes, such as the removal of expired rows. The node resumes automatically once there is space again.
 //!
 //! | disk | free | what changes |
 //! |---|---|---|
@@ -80,11 +80,12 @@ impl Inner {
     }
 
     /// Frees the space of expired rows while the disk is low. Normally, later writes cause the compactions and the
-    /// snapshot that do so, but a low disk rejects those writes. Runs until dropped.
+    /// snapshot that do so, but a low disk rejects those writes. On a disk that is filling up, replaces a snapshot that
+    /// keeps many old files. Runs until dropped.
     pub(super) async fn reclaim_disk_space(&self) {
         loop {
             sleep(RECLAIM_INTERVAL).await;
-            if !self.disk_status().has_enough_space()
+            if self.disk_status() != Disk::Ample
                 && let Err(error) = self.reclaim_once().await
             {
                 tracing::warn!(%error, "cannot free the disk space of expired entries");
@@ -92,19 +93,34 @@ impl Inner {
         }
     }
 
+    /// Returns the size of the files that only the newest snapshot keeps on the disk.
+    pub(super) async fn measure_pinned_bytes(&self) -> io::Result<u64> {
+        let state = self.state.clone();
+        let Some(snapshot) = self.snapshots.newest() else { return Ok(0) };
+        blocking(move || Ok(snapshot.manifest().table_bytes_except(&state.table_files()?.files)))
+            .await
+    }
+
     async fn reclaim_once(&self) -> io::Result<()> {
         let dir = self.settings.dir.clone();
         let reserve = self.settings.disk_reserve_bytes;
         let state = self.state.clone();
-        let snapshot = self.snapshots.newest();
+        let pinned = self.measure_pinned_bytes().await?;
+        let is_low = !self.disk_status().has_enough_space();
+        let snapshots = self.snapshots.clone();
         let needs_snapshot = blocking(move || {
             let free = disk_space(&dir)?.free;
-            let live = state.table_files()?.files;
-            let pinned = snapshot.map_or(0, |it| it.manifest().table_bytes_except(&live));
+            if !is_low {
+                return Ok(pinned >= free / 2);
+            }
             // The snapshot comes first, because a compaction only takes space while the snapshot keeps its input.
             if pinned >= RECLAIM_BYTES.min(reserve / 64) {
-                // Its flush needs some space, but it is the only way in which a full disk can recover by itself.
-                return Ok(free >= reserve / 8);
+                // A new one begins with a flush, which needs some space.
+                let may_flush = free >= reserve / 8;
+                if !may_flush {
+                    snapshots.discard_newest();
+                }
+                return Ok(may_flush);
             }
             if free >= reserve / 4 {
                 state.compact_deleted()?;

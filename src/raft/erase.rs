@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_runtime::background::blocking;
-use tallykeep_storage::EraseError::Busy;
-use tallykeep_storage::{EraseError, KeyRange};
+use tallykeep_storage::EraseError::{Busy, NoSpace};
+use tallykeep_storage::{EraseError, KeyRange, disk_space};
 
 use super::node::{Inner, Node};
 
@@ -21,10 +21,12 @@ impl Node {
     /// entry. When this returns, none of this node's files contains the values. A node that lacks the purged entries
     /// then needs a snapshot. A standby gets a minute to store these entries, and is then left behind.
     ///
+    /// After an error, `ranges` has what is left to do.
+    ///
     /// # Errors
     /// [`EraseError::Busy`] if a query, a backup, or a node that is catching up still needs an older state after the
-    /// timeout.
-    pub async fn erase(&self, ranges: Vec<KeyRange>) -> Result<(), EraseError> {
+    /// timeout. [`EraseError::NoSpace`] if the next piece does not fit above the disk's reserve.
+    pub async fn erase(&self, ranges: &mut Vec<KeyRange>) -> Result<(), EraseError> {
         let inner = &self.inner;
         // The checks before the erasure are repeated after it. They only avoid wasted work.
         retry_while_busy(|| ready(inner.check_no_voter_lags())).await?;
@@ -37,26 +39,63 @@ impl Node {
         if !leaves_standby {
             retry_while_busy(|| ready(inner.check_old_snapshots_removed())).await?;
         }
-        let state = inner.state.clone();
-        blocking(move || Ok(state.erase(&ranges))).await??;
-        // Two snapshots, because the first may already have been in progress, using the older files.
-        for _ in 0..2 {
-            let before = inner.newest_snapshot_number();
-            retry_while_busy(|| inner.ensure_newer_snapshot(before)).await?;
+        while let Some(missing_bytes) = inner.erase_while_there_is_room(ranges).await? {
+            let pinned_bytes = inner.measure_pinned_bytes().await?;
+            if pinned_bytes < missing_bytes {
+                return Err(NoSpace { missing_bytes: missing_bytes - pinned_bytes });
+            }
+            inner.replace_snapshot(applied, leaves_standby).await?;
         }
-        retry_while_busy(|| ready(inner.check_no_voter_lags())).await?;
-        if leaves_standby {
-            inner.discard_log(applied).await?;
-        }
-        retry_while_busy(|| inner.ensure_log_purged(applied)).await?;
-        retry_while_busy(|| ready(inner.check_old_snapshots_removed())).await?;
+        inner.replace_snapshot(applied, leaves_standby).await?;
         let log = inner.log.clone();
         blocking(move || Ok(log.erase_purged())).await?
     }
+
+    /// Returns how many bytes this node's disk has free beyond its reserve.
+    ///
+    /// # Errors
+    /// If the disk cannot be measured.
+    pub async fn measure_room_bytes(&self) -> io::Result<u64> {
+        let dir = self.inner.settings.dir.clone();
+        let free_bytes = blocking(move || disk_space(&dir)).await?.free;
+        Ok(free_bytes.saturating_sub(self.inner.settings.disk_reserve_bytes))
+    }
 }
 
-/// The steps of an erasure. Each fails with [`EraseError::Busy`] until its goal is reached.
+/// The steps of an erasure. Each check fails with [`EraseError::Busy`] until its goal is reached.
 impl Inner {
+    /// Erases `ranges` from the state's files. If it stops for lack of space, returns how many bytes are missing.
+    async fn erase_while_there_is_room(
+        &self,
+        ranges: &mut Vec<KeyRange>,
+    ) -> Result<Option<u64>, EraseError> {
+        let state = self.state.clone();
+        let reserve_bytes = self.settings.disk_reserve_bytes;
+        let mut left = ranges.clone();
+        let erased;
+        (erased, *ranges) =
+            blocking(move || Ok((state.erase(&mut left, reserve_bytes), left))).await?;
+        match erased {
+            Err(NoSpace { missing_bytes }) => Ok(Some(missing_bytes)),
+            erased => erased.map(|()| None),
+        }
+    }
+
+    /// Releases the files that compactions have replaced, and purges the log up to `applied`.
+    async fn replace_snapshot(&self, applied: u64, leaves_standby: bool) -> Result<(), EraseError> {
+        // Two snapshots, because the first may already have been in progress, using the older files.
+        for _ in 0..2 {
+            let before = self.newest_snapshot_number();
+            retry_while_busy(|| self.ensure_newer_snapshot(before)).await?;
+        }
+        retry_while_busy(|| ready(self.check_no_voter_lags())).await?;
+        if leaves_standby {
+            self.discard_log(applied).await?;
+        }
+        retry_while_busy(|| self.ensure_log_purged(applied)).await?;
+        retry_while_busy(|| ready(self.check_old_snapshots_removed())).await
+    }
+
     /// Checks that no follower, other than a standby, needs an older snapshot or older log entries.
     fn check_no_voter_lags(&self) -> Result<(), EraseError> {
         let standbys = self.members().standbys;

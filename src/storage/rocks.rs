@@ -4,27 +4,19 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
-use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ErrorKind, LogLevel, Options,
-};
+use rocksdb::{ColumnFamily, DB, ErrorKind, LogLevel, Options};
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 
 use tallykeep_primitives::corruption::Corruption;
 
 use super::files;
-use super::traits::EraseError;
 
 /// Amount by which the Unix nice value of RocksDB's threads is raised. On a busy CPU, each gets a third as much time as
 /// a request thread. With much less, compactions would fall so far behind that RocksDB stops all writes.
 const NICE: i32 = 5;
-/// How long [`erase`] waits for readers that can still see the rows to be erased.
-const READERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of files that [`inspect`] keeps open.
 const INSPECT_FILES_MAX: i32 = 64;
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Converts a RocksDB error to an I/O error that names the failed action and the database path. The result is a
 /// [`Corruption`] if stored data is lost.
@@ -109,50 +101,9 @@ pub(super) fn family<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
     db.cf_handle(name).expect("every column family is opened with its instance")
 }
 
-/// Physically removes overwritten and deleted rows in these ranges from the table files. The database must be flushed
-/// first.
-///
-/// # Errors
-/// [`EraseError::Busy`] if the older rows are still being read.
-pub(super) fn erase(db: &DB, ranges: &[(&ColumnFamily, &[u8], &[u8])]) -> Result<(), EraseError> {
-    let failed = |error| to_io_error("erase rows from", db.path(), &error);
-    // A compaction keeps what an open snapshot can read.
-    let now = db.latest_sequence_number();
-    wait_until(|| {
-        let oldest = db.property_int_value("rocksdb.oldest-snapshot-sequence").map_err(failed)?;
-        Ok(oldest.is_none_or(|oldest| oldest == 0 || oldest >= now))
-    })?;
-    let mut options = CompactOptions::default();
-    options.set_exclusive_manual_compaction(false);
-    options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-    for (family, from, to) in ranges {
-        db.compact_range_cf_opt(*family, Some(from), Some(to), &options);
-    }
-    // Files that were replaced are removed later, by the last reader or in the background.
-    let mut replaced: BTreeSet<String> = sst_file_names(db.path())?;
-    wait_until(|| {
-        let live = db.live_files().map_err(failed)?;
-        let live: BTreeSet<_> = live.iter().map(|file| file.name.trim_start_matches('/')).collect();
-        let there = sst_file_names(db.path())?;
-        replaced.retain(|name| there.contains(name) && !live.contains(&name[..]));
-        Ok(replaced.is_empty())
-    })
-}
-
 /// Returns the names of the table (SST) files in `dir`.
 pub(super) fn sst_file_names(dir: &Path) -> io::Result<BTreeSet<String>> {
     Ok(files::list_names(dir)?.into_iter().filter(|name| name.ends_with(".sst")).collect())
-}
-
-fn wait_until(mut condition: impl FnMut() -> io::Result<bool>) -> Result<(), EraseError> {
-    let deadline = Instant::now() + READERS_TIMEOUT;
-    while !condition()? {
-        if Instant::now() > deadline {
-            return Err(EraseError::Busy("older rows are still being read".to_owned()));
-        }
-        sleep(POLL_INTERVAL);
-    }
-    Ok(())
 }
 
 /// Lowers the priority of RocksDB's flush and compaction threads, which use seconds of CPU time in bursts. All

@@ -36,6 +36,8 @@ struct Shared {
     next_number: Mutex<u64>,
     /// Async tasks lock this mutex, so it is never held during a file operation.
     newest: Mutex<Option<SnapshotDir>>,
+    /// Whether [`Snapshots::discard_newest`] has ever been called.
+    has_discarded: AtomicBool,
 }
 
 /// A shared handle to a complete snapshot. The snapshot's directory is removed once a newer snapshot has replaced it
@@ -107,6 +109,7 @@ impl Snapshots {
             next_draft: AtomicU64::new(0),
             next_number: Mutex::new(next),
             newest: Mutex::new(snapshot),
+            has_discarded: AtomicBool::new(false),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -147,6 +150,23 @@ impl Snapshots {
     /// The newest complete snapshot, if there is any.
     pub fn newest(&self) -> Option<SnapshotDir> {
         self.lock_newest().clone()
+    }
+
+    /// Removes the newest snapshot, once it is not being sent, to free the files that compactions have replaced. On a full
+    /// disk it cannot be replaced, because a new one begins with a flush. The state does not depend on it.
+    pub fn discard_newest(&self) {
+        self.shared.has_discarded.store(true, Ordering::Release);
+        // Dropping the handle can remove its files, so the lock must be released first.
+        let old = self.lock_newest().take();
+        if let Some(old) = old {
+            tracing::warn!("removing the snapshot, because the disk is full");
+            old.stored.superseded.store(true, Ordering::Release);
+        }
+    }
+
+    /// Returns true if there is no snapshot because it was [discarded](Self::discard_newest).
+    pub fn is_discarded(&self) -> bool {
+        self.newest().is_none() && self.shared.has_discarded.load(Ordering::Acquire)
     }
 
     /// Returns true if no snapshot or checkpoint other than the newest snapshot exists on disk.

@@ -2,6 +2,12 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
+
+use tallykeep_runtime::background::run_in_place;
+
+/// Interval between attempts to write the state to a full disk.
+pub const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The space of a file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +26,23 @@ pub fn disk_space(dir: &Path) -> io::Result<DiskSpace> {
     let found = rustix::fs::statvfs(dir)?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     Ok(DiskSpace { free: bytes(found.f_bavail), size: bytes(found.f_blocks) })
+}
+
+/// Repeats `write` for as long as it finds the disk full. Only the state can do that: the Raft log still has its changes,
+/// and RocksDB resumes by itself once there is room.
+pub(crate) fn retry_while_full(mut write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    let mut has_warned = false;
+    loop {
+        match write() {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(%error, "waiting for disk space");
+                }
+                run_in_place(|| std::thread::sleep(SPACE_RETRY_INTERVAL));
+            }
+            done => return done,
+        }
+    }
 }
 
 /// Returns true if `dir`, or else its nearest existing ancestor, is on a file system that another machine stores.

@@ -126,6 +126,12 @@ pub enum EraseError {
     /// The data is still in use, for the given reason. Try again soon.
     #[error("{0}")]
     Busy(String),
+    /// The next piece does not fit above the disk's reserve.
+    #[error("it needs at least {} MB more free disk space", missing_bytes.div_ceil(1_000_000))]
+    NoSpace {
+        /// How much more space must be free.
+        missing_bytes: u64,
+    },
     /// A file cannot be read or written.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -216,12 +222,13 @@ pub trait StateStorage: View + SnapshotSource {
         0
     }
 
-    /// Physically removes overwritten and deleted rows in these ranges from the state's files. Snapshots and
-    /// checkpoints may still contain the rows. Does nothing for an in-memory state.
+    /// Physically removes overwritten and deleted rows in `ranges` from the state's files. Snapshots and checkpoints may
+    /// still contain the rows. After an error, `ranges` has what is left to do. Does nothing for an in-memory state.
     ///
     /// # Errors
-    /// [`EraseError::Busy`] while a query or an export still reads an earlier state.
-    fn erase(&self, _: &[KeyRange]) -> Result<(), EraseError> {
+    /// [`EraseError::Busy`] while a query or an export still reads an earlier state. [`EraseError::NoSpace`] if
+    /// continuing could leave less than `reserve_bytes` free.
+    fn erase(&self, _ranges: &mut Vec<KeyRange>, _reserve_bytes: u64) -> Result<(), EraseError> {
         Ok(())
     }
 

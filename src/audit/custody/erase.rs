@@ -22,8 +22,10 @@ use super::{Custodian, blocking, shards};
 
 /// How often a node checks for new redactions.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before retrying after a disk error.
+/// Delay before retrying after a disk error, or with too little space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of attempts to erase after which a waiting redaction gives up.
+const AWAITED_ATTEMPTS_MAX: usize = 6;
 
 /// This node's progress in erasing redacted texts.
 #[derive(Default, Serialize, Deserialize)]
@@ -39,14 +41,26 @@ pub(super) struct ErasureProgress {
 
 tallykeep_primitives::records! { ErasureProgress = Format::new("the record of erasures"); }
 
+/// An erasure that this node has begun. A later attempt continues it, so that no file is rewritten again.
+struct Job {
+    /// The key ranges that are not erased yet.
+    ranges: Vec<KeyRange>,
+    entries: usize,
+    /// The progress to record at the end.
+    done: ErasureProgress,
+}
+
 /// Erases the texts of newly redacted entries. Never returns.
-pub(super) async fn run(node: Node) {
+pub(super) async fn run(custodian: Custodian) {
+    let mut job = None;
     loop {
         sleep(POLL_INTERVAL).await;
-        if let Err(error) = erase_redacted(&node).await {
+        let erased = erase_redacted(custodian.node(), &mut job).await;
+        custodian.inner.erasure_error.send_replace(erased.as_ref().err().map(ToString::to_string));
+        if let Err(error) = erased {
             tracing::warn!(%error, "redacted audit entries are not erased yet");
-            // Other errors mean that a wait has already timed out, and the obstacle may disappear at any moment.
-            if matches!(error, EraseError::Io(_)) {
+            // A wait has already timed out, and the obstacle may disappear at any moment.
+            if !matches!(error, EraseError::Busy(_)) {
                 sleep(RETRY_INTERVAL).await;
             }
         }
@@ -67,21 +81,32 @@ pub(super) async fn track_standbys(custodian: Custodian) {
     }
 }
 
-async fn erase_redacted(node: &Node) -> Result<(), EraseError> {
+async fn erase_redacted(node: &Node, begun: &mut Option<Job>) -> Result<(), EraseError> {
+    if begun.as_ref().is_none_or(|job| job.done.state != node.state().generation()) {
+        *begun = plan_job(node).await?;
+    }
+    let Some(Job { ranges, entries, done }) = begun else { return Ok(()) };
+    node.erase(ranges).await?;
+    tracing::info!(erasure = done.erasure, entries, "erased redacted audit entries");
+    node.write_local(Meta::Erased, done).await?;
+    *begun = None;
+    Ok(())
+}
+
+/// Returns the erasure of everything that is redacted by now, or `None` if that is erased already.
+async fn plan_job(node: &Node) -> io::Result<Option<Job>> {
     let state = node.state().generation();
     let erased = load_progress(node)?;
     // Read this before the ledger, so that the ledger contains all redactions of this erasure.
     let erasure = redaction::newest_erasure(node.state())?;
     if erased.erasure >= erasure {
-        return Ok(());
+        return Ok(None);
     }
     let (snapshot, shard) = shards::read(node, &ledger::object_ref(), ledger::NUMBER)?;
     let redactions =
         blocking(move || tallykeep_query::redactions(&*snapshot, erased.ledger)).await?;
-    node.erase(ranges_to_compact(&redactions)).await?;
-    tracing::info!(erasure, entries = redactions.len(), "erased redacted audit entries");
-    let progress = ErasureProgress { state, ledger: shard.next_sequence, erasure };
-    Ok(node.write_local(Meta::Erased, &progress).await?)
+    let done = ErasureProgress { state, ledger: shard.next_sequence, erasure };
+    Ok(Some(Job { ranges: ranges_to_compact(&redactions), entries: redactions.len(), done }))
 }
 
 /// Loads the erasure progress that applies to this node's current files.
@@ -90,8 +115,8 @@ pub(super) fn load_progress(node: &Node) -> io::Result<ErasureProgress> {
     Ok(erased.filter(|erased| erased.state == node.state().generation()).unwrap_or_default())
 }
 
-/// Returns the key ranges to compact in order to erase redacted texts: one for each shard and table, because
-/// each range costs a separate compaction. The index is compacted for the whole shard, because it is not in entry order.
+/// Returns the key ranges to compact in order to erase redacted texts: one for each shard and table.
+/// The index is compacted for the whole shard, because it is not in entry order.
 fn ranges_to_compact(redactions: &[Redaction]) -> Vec<KeyRange> {
     let mut spans = BTreeMap::new();
     for &Redaction { shard, index } in redactions {
@@ -116,6 +141,35 @@ impl Custodian {
     /// If the state cannot be read.
     pub fn is_erasure_pending(&self) -> io::Result<bool> {
         Ok(load_progress(self.node())?.erasure < redaction::newest_erasure(self.node().state())?)
+    }
+
+    /// Returns why this node's last attempt to erase has failed, if it has.
+    pub fn erasure_error(&self) -> Option<String> {
+        self.inner.erasure_error.borrow().clone()
+    }
+
+    /// Keeps a redaction from filling the disk. Each of its commands writes a new copy of the entries' blocks, and only
+    /// the erasure removes the old copy. So once the redaction has used half of the room that it found, this waits for
+    /// the erasure. Call it before each command, with the same `found_bytes`.
+    ///
+    /// # Errors
+    /// If the erasure keeps failing, or the disk cannot be read.
+    pub async fn pace_redaction(&self, found_bytes: &mut Option<u64>) -> io::Result<()> {
+        let node = self.node();
+        let room_bytes = node.measure_room_bytes().await?;
+        if room_bytes >= *found_bytes.get_or_insert(room_bytes) / 2 {
+            return Ok(());
+        }
+        *found_bytes = None;
+        let erasure = redaction::newest_erasure(node.state())?;
+        let mut attempts = self.inner.erasure_error.subscribe();
+        for _ in 0..AWAITED_ATTEMPTS_MAX {
+            if load_progress(node)?.erasure >= erasure {
+                return Ok(());
+            }
+            attempts.changed().await.map_err(io::Error::other)?;
+        }
+        Err(io::Error::other(self.erasure_error().unwrap_or_else(|| "it is too slow".to_owned())))
     }
 
     /// Returns the standbys, other than this node, that have not confirmed the newest erasure to this process.

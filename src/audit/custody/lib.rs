@@ -118,6 +118,8 @@ struct Inner {
     resolved_differences: AtomicU64,
     /// The newest erasure that each standby has confirmed.
     standby_erasures: parking_lot::Mutex<std::collections::BTreeMap<u64, u64>>,
+    /// Why the last attempt to erase has failed, if it has. Every attempt notifies the receivers.
+    erasure_error: tokio::sync::watch::Sender<Option<String>>,
 }
 
 impl Custodian {
@@ -136,7 +138,6 @@ impl Custodian {
         tasks: &mut Tasks,
     ) -> io::Result<Self> {
         let keys = Arc::new(Keys::open(node).await?);
-        tasks.spawn("erasure of redacted entries", erase::run(node.clone()));
         tasks
             .spawn("signing keys", keys::enroll_keys(node.clone(), proposer.clone(), keys.clone()));
         let inner = Inner {
@@ -149,8 +150,10 @@ impl Custodian {
             recovery_key,
             resolved_differences: AtomicU64::new(0),
             standby_erasures: parking_lot::Mutex::default(),
+            erasure_error: tokio::sync::watch::Sender::default(),
         };
         let custodian = Self { inner: Arc::new(inner) };
+        tasks.spawn("erasure of redacted entries", erase::run(custodian.clone()));
         tasks.spawn("verification of the audit log", scrub::run(custodian.clone()));
         tasks.spawn("erasures of standbys", erase::track_standbys(custodian.clone()));
         tasks.spawn("endorsement of signing keys", endorse::run(custodian.clone()));

@@ -294,6 +294,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        // openraft stops if a follower needs a snapshot and there is none.
+        if self.snapshots.is_discarded() {
+            return self.get_snapshot_builder().await.build_snapshot().await.map(Some);
+        }
         snapshot::newest_snapshot(&self.snapshots)
     }
 }

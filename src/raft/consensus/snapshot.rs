@@ -17,7 +17,9 @@ use tallykeep_peer::Link;
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_storage::{Manifest, SnapshotDir, Snapshots, StateStorage, VerifyingReader};
+use tallykeep_storage::{
+    Manifest, SPACE_RETRY_INTERVAL, SnapshotDir, Snapshots, StateStorage, VerifyingReader,
+};
 
 use super::apply::Progress;
 use crate::bounds::SNAPSHOT_CHUNK_BYTES;
@@ -48,15 +50,10 @@ impl Builder {
     pub(crate) fn new(store: Arc<dyn StateStorage>, snapshots: Snapshots) -> Self {
         Self { store, snapshots }
     }
-}
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
-    type SnapshotData = Handle;
-
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+    async fn try_build(&self) -> io::Result<Handle> {
         let store = self.store.clone();
         let snapshots = self.snapshots.clone();
-        let began = Instant::now();
         let built = blocking(move || {
             snapshots.build(|path| {
                 // Uses the positions in the checkpoint, because entries continue to be applied to the live state.
@@ -66,8 +63,30 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 Ok(SNAPSHOT.encode(&SnapshotMeta { last, membership: membership.transpose()? }))
             })
         });
+        built.await
+    }
+}
+
+fn is_disk_full(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::StorageFull
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for Builder {
+    type SnapshotData = Handle;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let began = Instant::now();
+        let mut built = self.try_build().await;
+        // openraft stops at any error, although the log still has everything that the snapshot would replace.
+        if let Some(error) = built.as_ref().err().filter(|error| is_disk_full(error)) {
+            tracing::warn!(%error, "a snapshot is waiting for disk space");
+        }
+        while built.as_ref().is_err_and(is_disk_full) {
+            sleep(SPACE_RETRY_INTERVAL).await;
+            built = self.try_build().await;
+        }
         let monitor = self.store.corruption_monitor();
-        let handle = built.await.map_err(|error| monitor.report_if_corrupt(error))?;
+        let handle = built.map_err(|error| monitor.report_if_corrupt(error))?;
         let bytes = handle.manifest().total_bytes();
         let copied_bytes = handle.copied_bytes()?;
         let snapshot = to_raft_snapshot(handle)?;

@@ -27,6 +27,7 @@ use self::sync::{SyncCallback, Syncer};
 use self::synced::SyncMarker;
 use crate::background::Background;
 use crate::bounds::{LOG_CACHE_BYTES, LOG_WRITE_BUFFER_BYTES_MAX};
+use crate::erase;
 use crate::files::{self, corruption};
 use crate::format::table_options;
 use crate::observe;
@@ -327,7 +328,7 @@ impl LogStorage for LogStore {
         let families = [ENTRIES, META].map(|name| rocks::family(&log.db, name));
         wal::overwrite(&log.db, &families)?;
         // Compacts the full key range, because truncated entries may have had any index.
-        rocks::erase(&log.db, &[(families[0], &0u64.to_be_bytes(), &u64::MAX.to_be_bytes())])
+        erase::erase_at_once(&log.db, ENTRIES, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes())
     }
 
     fn sync(&self, done: SyncCallback) -> io::Result<()> {

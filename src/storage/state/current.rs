@@ -11,6 +11,9 @@
 //! and the dirty rows are written back in small steps. When none is left, RocksDB contains the complete state after
 //! each entry, until the last caller leaves write-through mode.
 //!
+//! A database that was just opened has lower limits, so it stays in write-through mode until they are raised. That
+//! rewrites RocksDB's options once for each table, so it is done only after [`WRITE_THROUGH_COMMITS`] commits.
+//!
 //! RocksDB may still flush by itself, to recover from a disk error. For that case, a row marks the state as *partial*
 //! while rows are dirty. A partial state is rejected when it is opened.
 
@@ -27,6 +30,9 @@ use super::resident::ResidentTable;
 use super::terms::{TermsCache, is_terms};
 use super::write_back::RowCache;
 use crate::bounds::{RESERVATION_CACHE_BYTES, WRITE_BACK_CELLS};
+
+/// The number of commits after which a newly opened database begins to use the write-back caches.
+pub(crate) const WRITE_THROUGH_COMMITS: u64 = 256;
 
 /// The state machine's live data: a RocksDB database, plus the write-back caches in front of it.
 pub(crate) struct CurrentState {
@@ -45,6 +51,8 @@ pub(crate) struct CurrentState {
     write_through: usize,
     /// Number of bytes written and number of commits since the memtable size was last checked.
     unchecked: (usize, u32),
+    /// Number of commits since the database was opened.
+    commits: u64,
     /// Whether a write has failed. RocksDB's contents are then unknown, so they must not be flushed.
     is_broken: bool,
 }
@@ -112,6 +120,7 @@ impl CurrentState {
             is_partial: false,
             write_through: 0,
             unchecked: (0, 0),
+            commits: 0,
             is_broken: false,
         })
     }
@@ -226,7 +235,7 @@ impl CurrentState {
     /// unchanged, and all later writes fail.
     pub(crate) fn commit(&mut self, effects: Effects, position: StatePosition) -> io::Result<()> {
         self.write_unless_failed(|current| {
-            let is_dirty = current.write_through == 0;
+            let is_dirty = current.write_through == 0 && !current.db.may_flush_itself();
             let mut batch = current.db.new_batch();
             for write in effects.writes {
                 let (table, key, value) = match write {
@@ -274,8 +283,14 @@ impl CurrentState {
             current.unchecked.1 += 1;
             batch.write()?;
             current.marks = position;
+            current.commits += 1;
             Ok(())
         })
+    }
+
+    /// Returns true if it is time to try [`StateDb::disable_own_flushes`].
+    pub(crate) fn is_write_back_due(&self) -> bool {
+        self.commits.is_multiple_of(WRITE_THROUGH_COMMITS) && self.db.may_flush_itself()
     }
 
     /// Returns how urgently a flush is needed, given the memtable limit `write_buffer_bytes`. Queries RocksDB only

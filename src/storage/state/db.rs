@@ -1,6 +1,7 @@
 //! The RocksDB database that stores the state machine's tables. It can be read at its latest version or at a snapshot.
 //!
-//! It never flushes by itself, for the reason in [`crate::state::current`].
+//! It must not flush by itself while rows are dirty, for the reason in [`crate::state::current`]. See
+//! [`StateDb::disable_own_flushes`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedTablePinningTier, Cache, ColumnFamily, CompactOptions, DB,
-    DBCompressionType, FlushOptions, Options, ReadOptions, WriteBatch, WriteBufferManager,
-    properties,
+    DBCompressionType, DEFAULT_COLUMN_FAMILY_NAME, FlushOptions, Options, ReadOptions, WriteBatch,
+    WriteBufferManager, properties,
 };
 
 use tallykeep_machine::{Machine, Row, Table, View};
@@ -19,10 +20,12 @@ use tallykeep_runtime::metrics::gauges;
 
 use super::StateOptions;
 use crate::bounds::READ_KEYS_MAX;
+use crate::erase;
 use crate::files;
 use crate::format::table_options;
 use crate::observe;
 use crate::rocks;
+use crate::space::{disk_space, retry_while_full};
 use crate::traits::{EraseError, KeyRange};
 
 /// The column family of the store's own rows, which are not part of the machine's state.
@@ -54,6 +57,17 @@ pub(crate) struct MemoryBudget {
 
 /// The largest memtable size that RocksDB accepts, so that it never flushes one by itself.
 const MEMTABLE_BYTES_MAX: usize = 64 << 30;
+/// The tables whose rows are read one by one, and may be missing.
+const POINT_TABLES: [Table; 4] = [Table::Register, Table::Cell, Table::Object, Table::Key];
+/// The limit for the input of one compaction, on a disk of 8 GiB or more. Its output must fit into the reserve of disk
+/// space. RocksDB's default is 1.6 GiB.
+const COMPACTION_BYTES_MAX: u64 = 128 << 20;
+
+/// Returns the limit for the input of one compaction in `dir`. The sizes of files and levels follow from it, so that a
+/// small disk can be compacted too.
+fn choose_compaction_bytes(dir: &Path) -> io::Result<u64> {
+    Ok((disk_space(dir)?.size / 64).clamp(1 << 20, COMPACTION_BYTES_MAX))
+}
 
 /// An open state database. Fields are dropped in declaration order, so RocksDB closes before its directory is removed.
 pub(crate) struct StateDb {
@@ -62,6 +76,10 @@ pub(crate) struct StateDb {
     latest: ReadOptions,
     dir: StateDir,
     monitor: CorruptionMonitor,
+    /// The limit for the input of one compaction.
+    compaction_bytes: u64,
+    /// Whether a memtable still has a size at which RocksDB flushes by itself.
+    may_flush_itself: AtomicBool,
 }
 
 /// How urgently the memtables need a flush.
@@ -112,7 +130,7 @@ impl MemoryBudget {
         gauges().block_cache_bytes.set(bytes);
     }
 
-    fn family_options(&self) -> Vec<(&'static str, Options)> {
+    fn family_options(&self, compaction_bytes: u64) -> Vec<(&'static str, Options)> {
         let tables = |block_bytes| {
             let mut tables = table_options();
             tables.set_block_cache(&self.cache);
@@ -133,9 +151,10 @@ impl MemoryBudget {
 
         let mut family = Options::default();
         family.set_block_based_table_factory(&tables(8 * 1024));
-        family.set_write_buffer_size(MEMTABLE_BYTES_MAX);
-        // The output of a compaction must fit into the reserve of disk space. The default is 1.6 GiB.
-        family.set_max_compaction_bytes(128 << 20);
+        family.set_write_buffer_size(self.write_buffer_bytes);
+        family.set_max_compaction_bytes(compaction_bytes);
+        family.set_target_file_size_base(compaction_bytes / 2);
+        family.set_max_bytes_for_level_base(compaction_bytes * 2);
         // RocksDB counts allocated memory, and each table allocates blocks of this size. With the default size, a few
         // rows in each table would look like full memtables and be flushed.
         family.set_arena_block_size((self.write_buffer_bytes / 256).max(4096));
@@ -143,18 +162,13 @@ impl MemoryBudget {
         // For rows that are read one by one: small blocks.
         let mut points = family.clone();
         points.set_block_based_table_factory(&tables(4 * 1024));
-        // A memtable's filter is allocated whole with the memtable. So only these tables have one, because their reads
-        // may ask for missing keys.
         points.set_memtable_whole_key_filtering(true);
-        // The filter's size is a fraction of `MEMTABLE_BYTES_MAX`. This ratio makes it 2 % of the real memtable limit.
-        let part = 0.02 * self.write_buffer_bytes as f64 / MEMTABLE_BYTES_MAX as f64;
-        points.set_memtable_prefix_bloom_ratio(part);
 
         // Every flush writes registers whose keys surround those of the terms. A small first level keeps most terms out of
         // the compactions that follow, and lets backups share their files.
         let mut registers = points.clone();
-        registers.set_target_file_size_base(16 << 20);
-        registers.set_max_bytes_for_level_base(16 << 20);
+        registers.set_target_file_size_base(compaction_bytes / 8);
+        registers.set_max_bytes_for_level_base(compaction_bytes / 8);
 
         let mut cells = points.clone();
         // Merging new cells into the existing files takes longer than searching a few more files.
@@ -176,8 +190,8 @@ impl MemoryBudget {
         // when several logs are written at once.
         let mut packed = family.clone();
         packed.set_compression_type(DBCompressionType::Zstd);
-        packed.set_target_file_size_base(16 << 20);
-        packed.set_max_bytes_for_level_base(32 << 20);
+        packed.set_target_file_size_base(compaction_bytes / 8);
+        packed.set_max_bytes_for_level_base(compaction_bytes / 4);
 
         // Value filters are scanned, and their bits are random.
         let mut filters = packed.clone();
@@ -190,10 +204,13 @@ impl MemoryBudget {
             Table::Filter | Table::OverflowFilter => (table.name(), filters.clone()),
             Table::Register => (table.name(), registers.clone()),
             Table::Cell => (table.name(), cells.clone()),
-            Table::Object | Table::Key => (table.name(), points.clone()),
+            _ if POINT_TABLES.contains(&table) => (table.name(), points.clone()),
             _ => (table.name(), family.clone()),
         });
-        tables.chain([(RAFT, family.clone())]).collect()
+        // RocksDB's default family is unused, but the size of its memtable counts too: see `disable_own_flushes`.
+        tables
+            .chain([RAFT, DEFAULT_COLUMN_FAMILY_NAME].map(|name| (name, family.clone())))
+            .collect()
     }
 }
 
@@ -211,10 +228,10 @@ impl StateDb {
         // There is only one writer.
         options.set_allow_concurrent_memtable_write(false);
         options.set_write_buffer_manager(&memory.write_buffers);
-        let db = DB::open_cf_with_opts(&options, path, memory.family_options())
+        let compaction_bytes = choose_compaction_bytes(path.parent().unwrap_or(path))?;
+        let db = DB::open_cf_with_opts(&options, path, memory.family_options(compaction_bytes))
             .map_err(|error| rocks::to_io_error("open the state in", path, &error))?;
-        let dir = StateDir { path: path.to_owned(), superseded: AtomicBool::new(false) };
-        Ok(Self { db, latest: ReadOptions::default(), dir, monitor })
+        Ok(Self::new(db, monitor, compaction_bytes))
     }
 
     /// Wraps a RocksDB database that was opened read-only.
@@ -222,9 +239,54 @@ impl StateDb {
         if db.cf_handle(RAFT).is_none() {
             return Err(files::corruption(db.path(), "the Raft metadata is missing"));
         }
+        Ok(Self::new(db, CorruptionMonitor::default(), COMPACTION_BYTES_MAX))
+    }
+
+    fn new(db: DB, monitor: CorruptionMonitor, compaction_bytes: u64) -> Self {
         let dir = StateDir { path: db.path().to_owned(), superseded: AtomicBool::new(false) };
-        let monitor = CorruptionMonitor::default();
-        Ok(Self { db, latest: ReadOptions::default(), dir, monitor })
+        let may_flush_itself = AtomicBool::new(true);
+        Self {
+            db,
+            latest: ReadOptions::default(),
+            dir,
+            monitor,
+            compaction_bytes,
+            may_flush_itself,
+        }
+    }
+
+    /// Returns true until [`Self::disable_own_flushes`] has succeeded.
+    pub(crate) fn may_flush_itself(&self) -> bool {
+        self.may_flush_itself.load(Ordering::Acquire)
+    }
+
+    /// Raises the size of every memtable so far that RocksDB never flushes by itself. Stops early if `is_cancelled`.
+    ///
+    /// The database is not opened with that size, because after a full disk RocksDB resumes only when as much space is
+    /// free as the largest memtable was given at the start (`SstFileManagerImpl::ClearError`).
+    pub(crate) fn disable_own_flushes(
+        &self,
+        memory: &MemoryBudget,
+        is_cancelled: &AtomicBool,
+    ) -> io::Result<()> {
+        let size = MEMTABLE_BYTES_MAX.to_string();
+        // A memtable's filter is allocated whole, and keeps its memtable from growing. So it is set only now, and only
+        // where reads may ask for missing keys. This ratio makes it 2 % of the real limit.
+        let ratio =
+            (0.02 * memory.write_buffer_bytes as f64 / MEMTABLE_BYTES_MAX as f64).to_string();
+        for name in Table::ALL.map(Table::name).into_iter().chain([RAFT]) {
+            if is_cancelled.load(Ordering::Acquire) {
+                return Ok(());
+            }
+            let mut options = vec![("write_buffer_size", &*size)];
+            if POINT_TABLES.map(Table::name).contains(&name) {
+                options.push(("memtable_prefix_bloom_size_ratio", &ratio));
+            }
+            let changed = self.db.set_options_cf(rocks::family(&self.db, name), &options);
+            changed.map_err(|error| self.db_error("configure the state in", &error))?;
+        }
+        self.may_flush_itself.store(false, Ordering::Release);
+        Ok(())
     }
 
     /// Returns true if the database contains `table`. A table may be missing if the `MANIFEST` was corrupt.
@@ -432,12 +494,13 @@ impl StateDb {
         self.db.compact_range_cf_opt(self.table_cf(table), Some(from), Some(to), &options);
     }
 
-    /// Physically removes overwritten and deleted rows in these ranges from the table files. The database must be
-    /// flushed first.
-    pub(crate) fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
-        let ranges =
-            ranges.iter().map(|(table, from, to)| (self.table_cf(*table), &from[..], &to[..]));
-        rocks::erase(&self.db, &ranges.collect::<Vec<_>>())
+    /// See [`erase::erase_in_pieces`].
+    pub(crate) fn erase(
+        &self,
+        ranges: &mut Vec<KeyRange>,
+        reserve_bytes: u64,
+    ) -> Result<(), EraseError> {
+        erase::erase_in_pieces(&self.db, ranges, reserve_bytes, self.compaction_bytes)
     }
 
     /// Cancels all compactions. Nothing may be written afterwards.
@@ -500,12 +563,16 @@ impl Batch<'_> {
     }
 
     /// Writes the batch to the memtables. It is on disk after the next flush.
+    ///
+    /// After a flush has found the disk full, RocksDB rejects every batch as a whole until there is room. This waits until then.
     pub(crate) fn write(self) -> io::Result<()> {
         if self.batch.is_empty() {
             return Ok(());
         }
-        let written = self.state.db.write_without_wal(self.batch);
-        written.map_err(|error| self.state.db_error("write to the state in", &error))
+        retry_while_full(|| {
+            let written = self.state.db.write_without_wal(WriteBatch::from_data(self.batch.data()));
+            written.map_err(|error| self.state.db_error("write to the state in", &error))
+        })
     }
 }
 

@@ -16,7 +16,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
 use rocksdb::ReadOptions;
@@ -36,8 +36,11 @@ use crate::background::Background;
 use crate::bounds::{LOAD_CELLS, WRITE_BACK_CELLS};
 use crate::checkpoint;
 use crate::dir_id;
+use crate::erase;
 use crate::files;
 use crate::rocks;
+use crate::snapshots::Snapshots;
+use crate::space::retry_while_full;
 use crate::traits::{EraseError, KeyRange, StateStorage};
 use crate::verify::{self, TableFiles};
 
@@ -89,6 +92,8 @@ struct Shared {
     number: Mutex<u64>,
     flushed: Flushed,
     monitor: CorruptionMonitor,
+    /// The snapshots that share the state's files.
+    snapshots: OnceLock<Snapshots>,
     /// Whether a flush is queued or running.
     is_flushing: AtomicBool,
     /// Whether the last flush failed. The mutex is held during a flush.
@@ -162,6 +167,7 @@ impl StateStore {
             number: Mutex::new(number),
             flushed,
             monitor,
+            snapshots: OnceLock::new(),
             is_flushing: AtomicBool::new(false),
             flush: Mutex::new(false),
             is_closing: AtomicBool::new(false),
@@ -184,6 +190,11 @@ impl StateStore {
     /// before a purge.
     pub fn flushed(&self) -> Flushed {
         self.shared().flushed.clone()
+    }
+
+    /// Lets a flush that finds the disk full [discard](Snapshots::discard_newest) the newest of these snapshots.
+    pub fn set_snapshots(&self, snapshots: &Snapshots) {
+        self.shared().snapshots.get_or_init(|| snapshots.clone());
     }
 
     fn shared(&self) -> &Shared {
@@ -217,13 +228,16 @@ impl StateStorage for StateStore {
             let membership = membership.or_else(|| current.position().membership.clone());
             let marks = StatePosition { index: Some(index), applied: Some(applied), membership };
             current.commit(effects, marks)?;
+            if current.is_write_back_due() {
+                self.state.schedule_write_back(current.db().clone());
+            }
             current.flush_urgency(shared.options.write_buffer_bytes)?
         };
         match due {
             FlushUrgency::Later => {}
             FlushUrgency::Now => self.state.schedule_flush(),
             // The disk does not keep up, so this commit has to wait.
-            FlushUrgency::Overdue => run_in_place(|| shared.flush())?,
+            FlushUrgency::Overdue => run_in_place(|| retry_while_full(|| shared.flush()))?,
         }
         for (table, from, to) in reclaimed {
             self.state.schedule_compaction(table, from, to);
@@ -320,10 +334,11 @@ impl StateStorage for StateStore {
         *self.shared().number.lock().expect("the lock is not poisoned")
     }
 
-    fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
+    fn erase(&self, ranges: &mut Vec<KeyRange>, reserve_bytes: u64) -> Result<(), EraseError> {
         let whole = self.shared().enter_write_through()?;
+        erase::check_room(whole.db.db(), reserve_bytes)?;
         whole.run_flush(StateDb::flush)?;
-        whole.db.erase(ranges)
+        whole.db.erase(ranges, reserve_bytes)
     }
 
     fn compact_deleted(&self) -> io::Result<()> {
@@ -361,7 +376,7 @@ impl State {
             if !shared.is_closing.load(Ordering::Acquire)
                 && let Err(error) = shared.flush()
             {
-                // Later commits retry the flush. Once the memtables are full, its failure fails the commit.
+                // Later commits retry the flush. Once the memtables are full, a commit waits for it.
                 tracing::error!(%error, "cannot flush the state");
             }
             shared.is_flushing.store(false, Ordering::Release);
@@ -377,6 +392,18 @@ impl State {
         self.loader.job_sender().try_submit(move || {
             if let Err(error) = shared.load_all_cells() {
                 tracing::warn!(%error, "cannot preload limiter counts: they are read from disk on demand");
+            }
+        });
+    }
+
+    /// Queues a background job that lets `db` use the write-back caches.
+    fn schedule_write_back(&self, db: Arc<StateDb>) {
+        let shared = self.shared.clone();
+        self.compactor.job_sender().try_submit(move || {
+            if db.may_flush_itself()
+                && let Err(error) = db.disable_own_flushes(&shared.memory, &shared.is_closing)
+            {
+                tracing::warn!(%error, "cannot cache writes yet");
             }
         });
     }
@@ -520,6 +547,12 @@ impl WriteThroughGuard<'_> {
     fn run_flush<T>(&self, flush: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
         let mut has_failed = self.shared.flush.lock().unwrap_or_else(PoisonError::into_inner);
         let done = flush(&self.db);
+        // This comes first, because a commit that waits for space holds the lock of the state.
+        if done.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull)
+            && let Some(snapshots) = self.shared.snapshots.get()
+        {
+            snapshots.discard_newest();
+        }
         match (std::mem::replace(&mut *has_failed, done.is_err()), &done) {
             (false, Err(_)) => self.shared.write().begin_write_through(),
             (true, Ok(_)) => self.shared.write().end_write_through(),

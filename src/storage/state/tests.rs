@@ -11,7 +11,6 @@ use tempfile::TempDir;
 use tallykeep_primitives::corruption::Corruption;
 
 use super::super::checkpoint::{create_manifest, verify};
-use super::super::snapshots::Snapshots;
 use super::*;
 use crate::bounds::WRITE_BACK_CELLS;
 
@@ -22,7 +21,15 @@ const OPTIONS: StateOptions = StateOptions {
 };
 
 fn open(dir: &Path) -> StateStore {
-    StateStore::open(dir, OPTIONS).unwrap()
+    open_with(dir, OPTIONS)
+}
+
+/// Opens a state that uses its write-back caches from the first commit on.
+fn open_with(dir: &Path, options: StateOptions) -> StateStore {
+    let state = StateStore::open(dir, options).unwrap();
+    let shared = state.shared();
+    shared.read().db().disable_own_flushes(&shared.memory, &shared.is_closing).unwrap();
+    state
 }
 
 fn put(table: Table, key: &str, value: &str) -> Write {
@@ -240,7 +247,7 @@ fn opening_the_state_store_fails_if_the_pointer_to_its_active_directory_is_corru
 fn an_automatic_flush_persists_all_tables_up_to_the_same_log_index() {
     let dir = TempDir::new().unwrap();
     let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
-    let state = StateStore::open(dir.path(), options).unwrap();
+    let state = open_with(dir.path(), options);
     let long = "long ".repeat(2000);
     for index in 1..=500 {
         let count = index.to_string();
@@ -260,7 +267,7 @@ fn overfull_memtables_are_flushed_atomically() {
     // Overfill the memtables by writing long keys and large entries to a small write buffer.
     let dir = TempDir::new().unwrap();
     let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
-    let state = StateStore::open(dir.path(), options).unwrap();
+    let state = open_with(dir.path(), options);
     let name = |cell: u64| format!("{cell:0256}");
     let body = "e".repeat(64 * 1024);
     let per_entry = 1000;
@@ -685,15 +692,81 @@ fn erasing_a_key_range_removes_overwritten_values_from_every_file() {
     write(1, "a secret");
     write(2, "another text");
     assert!(files::any_file_contains(dir.path(), b"a secret"));
-    let range = [(Table::Entry, b"a".to_vec(), b"a\0".to_vec())];
+    let mut ranges = vec![(Table::Entry, b"a".to_vec(), b"a\0".to_vec())];
     // Erasure must wait for open snapshots, which still need the old row.
     let reader = state.full_snapshot().unwrap();
     write(3, "a third text");
-    assert!(matches!(state.erase(&range), Err(EraseError::Busy(_))));
+    assert!(matches!(state.erase(&mut ranges, 0), Err(EraseError::Busy(_))));
     drop(reader);
-    state.erase(&range).unwrap();
+    assert!(matches!(state.erase(&mut ranges, u64::MAX / 2), Err(EraseError::NoSpace { .. })));
+    state.erase(&mut ranges, 0).unwrap();
     assert!(!files::any_file_contains(dir.path(), b"a secret"));
     assert_eq!(state.get(Table::Entry, b"a").unwrap().unwrap(), b"a third text");
+}
+
+#[test]
+fn an_erasure_fails_and_keeps_its_ranges_if_its_compaction_fails() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    for (index, value) in [(1, "a secret"), (2, "another text")] {
+        state.commit(effects([put(Table::Entry, "a", value)]), index, Vec::new(), None).unwrap();
+        state.flush().unwrap();
+    }
+    let TableFiles { dir, files } = state.table_files().unwrap();
+    for path in files.iter().map(|file| dir.join(&file.name)) {
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(8).position(|it| it == b"a secret") {
+            bytes[at] = b'A';
+            fs::write(path, bytes).unwrap();
+        }
+    }
+    let mut ranges = vec![(Table::Entry, b"a".to_vec(), b"b".to_vec())];
+    let error = state.erase(&mut ranges, 0).unwrap_err();
+    assert!(error.to_string().contains("a compaction has failed"), "{error}");
+    assert!(ranges.len() == 1 && files::any_file_contains(&dir, b"A secret"));
+}
+
+#[test]
+fn erasing_many_ranges_of_one_file_takes_one_compaction() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let keys = Vec::from_iter((0..360).map(|day| format!("{day:03}")));
+    for (index, value) in [(1, "a secret"), (2, "another text")] {
+        let writes = keys.iter().map(|key| put(Table::Entry, key, value));
+        state.commit(effects(writes), index, Vec::new(), None).unwrap();
+        state.flush().unwrap();
+    }
+    let newest_file_number = || {
+        let files = state.table_files().unwrap().files.into_iter();
+        files.map(|it| it.name.trim_end_matches(".sst").parse::<u64>().unwrap()).max().unwrap()
+    };
+    let before = newest_file_number();
+    let range = |key: &String| (Table::Entry, key.clone().into(), format!("{key}!").into());
+    state.erase(&mut keys.iter().map(range).collect(), 0).unwrap();
+    assert!(!files::any_file_contains(dir.path(), b"a secret"));
+    assert!(newest_file_number() - before < 5);
+}
+
+#[test]
+fn a_new_state_writes_through_until_it_has_had_many_commits() {
+    let dir = TempDir::new().unwrap();
+    let state = StateStore::open(dir.path(), OPTIONS).unwrap();
+    let db = state.shared().read().db().clone();
+    let stored_index = || db.position(ReadOptions::default()).map(|it| it.index);
+    (1..current::WRITE_THROUGH_COMMITS).for_each(|index| commit(&state, index));
+    assert_eq!(stored_index().unwrap(), Some(current::WRITE_THROUGH_COMMITS - 1));
+    commit(&state, current::WRITE_THROUGH_COMMITS);
+    while db.may_flush_itself() {
+        thread::sleep(Duration::from_millis(10));
+    }
+    // More than the size with which the memtable was opened.
+    let writes = (0..200).map(|it| put(Table::Key, &it.to_string(), &"x".repeat(100_000)));
+    let position = state.position();
+    state.shared().write().commit(effects(writes), position.clone()).unwrap();
+    state.shared().write().commit(effects([put(Table::Key, "last", "")]), position).unwrap();
+    db.db().wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+    assert!(stored_index().is_err(), "the state is marked as partial");
+    assert_eq!(state.table_files().unwrap().files.len(), 0, "RocksDB has not flushed");
 }
 
 #[test]
@@ -740,7 +813,7 @@ fn opening_the_state_store_preloads_rows_until_the_cache_is_full() {
 
     let loaded = |limiter_cache_bytes: usize, enough: u64| {
         let options = StateOptions { limiter_cache_bytes, ..OPTIONS };
-        let state = StateStore::open(dir.path(), options).unwrap();
+        let state = open_with(dir.path(), options);
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let current = state.shared().read();
@@ -854,7 +927,7 @@ fn terms_are_not_kept_in_memory_and_are_never_stale() {
     let dir = TempDir::new().unwrap();
     // The cache has space for a few hundred rows.
     let options = StateOptions { block_cache_bytes: 1 << 20, ..OPTIONS };
-    let mut state = StateStore::open(dir.path(), options).unwrap();
+    let mut state = open_with(dir.path(), options);
     let key = |number: u64| keys::terms_key(1, &(number % CUSTOMERS).to_string());
     let neighbours = ["terms", "terms0"];
     let mut model: BTreeMap<Vec<u8>, Vec<u8>> = neighbours.map(|it| (it.into(), it.into())).into();
@@ -879,7 +952,7 @@ fn terms_are_not_kept_in_memory_and_are_never_stale() {
 
         if step % CUSTOMERS == 0 {
             drop(state);
-            state = StateStore::open(dir.path(), options).unwrap();
+            state = open_with(dir.path(), options);
         }
         if step % 1_000 == 0 {
             for limit in [2, usize::MAX] {

@@ -191,7 +191,7 @@ impl StateStorage for ProcessState {
         lock(&self.disk.state).read.generation
     }
 
-    fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
+    fn erase(&self, ranges: &mut Vec<KeyRange>, _: u64) -> Result<(), EraseError> {
         if self.disk.world.planted.never_erases {
             return Err(EraseError::Busy("a planted bug".to_owned()));
         }

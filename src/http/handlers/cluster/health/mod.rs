@@ -95,6 +95,7 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
                 awaits_recovery_key: api.custodian.awaits_recovery_key(),
                 recovery_file: api.monitored.recovery_file.clone().filter(|path| path.exists()),
                 is_erasure_pending: api.custodian.is_erasure_pending()?,
+                erasure_error: api.custodian.erasure_error(),
                 standbys_pending_erasure: api.custodian.standbys_pending_erasure()?,
                 ceilings: read_ceilings(api.cluster.state(), tokens.len() as u64)?,
                 tokens: tokens.into_iter().map(|it| it.record.token).collect(),

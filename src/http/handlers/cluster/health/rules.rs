@@ -83,6 +83,8 @@ pub(super) struct DiskObservations {
     /// Why the node cannot read the files that a joining machine receives.
     pub(super) join_error: Option<String>,
     pub(super) is_erasure_pending: bool,
+    /// Why the last attempt to erase has failed, if it has.
+    pub(super) erasure_error: Option<String>,
     /// The standbys that have not confirmed the newest erasure.
     pub(super) standbys_pending_erasure: BTreeSet<u64>,
     pub(super) tokens: Vec<Token>,
@@ -316,7 +318,13 @@ impl Findings {
         }
         observed.join_error.iter().for_each(|error| self.add(FileUnreadable, id, error));
         if observed.is_erasure_pending {
-            self.add(ErasurePending, id, "redacted entries are not erased from the disk yet");
+            let why =
+                observed.erasure_error.as_ref().map(|it| format!(": {it}")).unwrap_or_default();
+            self.add(
+                ErasurePending,
+                id,
+                format!("redacted entries are not erased from the disk yet{why}"),
+            );
         }
         if percent > DESCRIPTORS_PERCENT_MAX {
             self.add(FileDescriptorsLow, id, format!("uses {percent} % of its file descriptors"));
