@@ -38,7 +38,7 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|queues|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
+[[ $suite =~ ^(js|python|flood|queues|conformance|ui|chaos|disks|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [[ ! $suite =~ ^(helm|volume|soak)$ ]] || need_program release
@@ -107,6 +107,11 @@ case $suite in
     python_install "$tools/python" tools/requirements.txt
     "$tools/python/bin/python" -m unittest discover tools/chaos
     tools/chaos.sh --quick "$@"
+    ;;
+  disks)
+    isolated=(unshare --map-root-user --mount)
+    "${isolated[@]}" true || { not_checked "full and slow disks: the test needs user namespaces" && exit; }
+    PYTHONPATH=$PWD/tests/e2e/volume pytest_in disks "$@"
     ;;
   # aics-tlog declares that it requires Python 3.12, but it also works with 3.11.
   evidence) PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in evidence "${parallel[@]}" "$@" ;;

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -20,7 +21,15 @@ from .wait import wait_for
 class Cluster:
     """A cluster whose node ids start at 1. `settings` is TOML for each node's configuration."""
 
-    def __init__(self, directory: Path, count: int, settings: str = "") -> None:
+    def __init__(
+        self,
+        directory: Path,
+        count: int,
+        settings: str = "",
+        snapshot_log_bytes: int | None = SNAPSHOT_LOG_BYTES,
+    ) -> None:
+        # Further environment variables for each node.
+        self.environments: dict[int, dict[str, str]] = {}
         self._directory = directory
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         ports = free_ports(count * 2)
@@ -33,7 +42,8 @@ class Cluster:
         wrangler = json.dumps(str(ROOT / "cluster/wrangler.toml"))
         for id in self._http:
             head = f'cluster = "python"\nid = {id}\ndata = "data{id}"\nwrangler = {wrangler}\n'
-            head += f"snapshot_log_bytes = {SNAPSHOT_LOG_BYTES}\n"
+            if snapshot_log_bytes is not None:
+                head += f"snapshot_log_bytes = {snapshot_log_bytes}\n"
             self._file(id, "toml").write_text(head + settings + nodes)
 
     @property
@@ -59,6 +69,7 @@ class Cluster:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=log,
+                env=os.environ | self.environments.get(id, {}),
             )
 
     def start_all(self) -> None:
