@@ -36,7 +36,7 @@ pub(crate) struct Conditions {
     ip: Vec<String>,
     /// Match only entries of this tenant.
     #[arg(long, value_name = "TENANT", allow_hyphen_values = true)]
-    tenant: Vec<String>,
+    pub(super) tenant: Vec<String>,
     /// Match only entries that were logged with the token that has this id.
     #[arg(long, value_name = "TOKEN_ID")]
     written_by: Vec<String>,

@@ -33,20 +33,31 @@ struct Event {
     details: serde_json::Value,
 }
 
-/// Lists the usage logs, and then the audit logs of every binding. A log that several bindings share is listed once.
-pub(super) async fn fetch_logs(client: &Client) -> Result<Vec<api::Object>, Error> {
+/// Lists the usage logs' binding, and then every binding of audit logs.
+pub(super) async fn list_log_bindings(client: &Client) -> Result<Vec<String>, Error> {
     let all: api::Bindings = client.call(&Request::get(["admin", "bindings"])).await?.json()?;
-    let mut names = vec![tallykeep_primitives::usage::BINDING];
-    names.extend(all.bindings.iter().filter(|it| it.class == "AuditLogger").map(|it| &*it.name));
+    let logs = all.bindings.into_iter().filter(|it| it.class == "AuditLogger");
+    let names = logs.map(|it| it.name);
+    Ok([tallykeep_primitives::usage::BINDING.to_owned()].into_iter().chain(names).collect())
+}
+
+/// Lists the usage logs, and then the audit logs of every binding. A log that several bindings share is listed once.
+async fn fetch_logs(client: &Client) -> Result<Vec<api::Object>, Error> {
     let mut ids = HashSet::new();
     let mut logs = Vec::new();
-    for binding in names {
-        let first = Request::get(["admin", "objects"]).parameter("binding", binding);
-        let mut pager = Pager::new(first);
-        while let Some(response) = pager.fetch(client).await? {
-            let page: api::Objects = response.json()?;
-            logs.extend(page.objects.into_iter().filter(|log| ids.insert(log.id.clone())));
-        }
+    for binding in list_log_bindings(client).await? {
+        let all = list_logs(client, &binding).await?;
+        logs.extend(all.into_iter().filter(|log| ids.insert(log.id.clone())));
+    }
+    Ok(logs)
+}
+
+/// Lists the logs of one binding.
+pub(super) async fn list_logs(client: &Client, binding: &str) -> Result<Vec<api::Object>, Error> {
+    let mut pager = Pager::new(Request::get(["admin", "objects"]).parameter("binding", binding));
+    let mut logs = Vec::new();
+    while let Some(response) = pager.fetch(client).await? {
+        logs.extend(response.json::<api::Objects>()?.objects);
     }
     Ok(logs)
 }

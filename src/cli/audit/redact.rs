@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types::{
@@ -23,6 +23,7 @@ use tallykeep_tlog::archive::EXTENSION;
 use tallykeep_tlog::bundle::{Header, Line};
 
 use super::filters::Conditions;
+use super::inventory::list_log_bindings;
 use super::mentions;
 use crate::bounds::COMMAND_TIMEOUT_MAX;
 use crate::nodes::{Nodes, build_client};
@@ -32,9 +33,11 @@ use crate::{Error, err, errln, exit, out, outln, time};
 
 /// Interval at which the command polls whether the nodes have erased the redacted text.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the command waits for an erasure before it says where to find the cause.
+const HINT_AFTER: Duration = Duration::from_secs(30);
 const PATH: [&str; 2] = ["admin", "redactions"];
 /// The arguments that apply only to redaction by filters.
-const FILTER_ARGS: [&str; 3] = ["Conditions", "dry_run", "yes"];
+const FILTER_ARGS: [&str; 5] = ["Conditions", "dry_run", "yes", "mentions", "accept_mentions"];
 
 /// Arguments of `tallykeep redact`.
 #[derive(Clone, Debug, clap::Args)]
@@ -72,6 +75,12 @@ pub struct Args {
     /// Succeed even if files are missing from the archive, because you have deleted them and all their copies.
     #[arg(long, conflicts_with = "from_ledger")]
     accept_missing: bool,
+    /// Let `--user` and `--tenant` also match entries that have the id as a whole string in another field, in any letter case.
+    #[arg(long)]
+    mentions: bool,
+    /// Succeed without checking whether other entries or bindings still mention the user or tenant.
+    #[arg(long)]
+    accept_mentions: bool,
     /// Continue an interrupted command with the same filters from the cursor that it printed last.
     #[arg(long, conflicts_with_all = ["entry", "from_ledger"])]
     cursor: Option<String>,
@@ -86,10 +95,26 @@ impl Args {
     fn remove_accepted(&self, errors: &mut Vec<String>) {
         errors.retain(|error| !(self.accept_missing && error.starts_with(MISSING_FILES)));
     }
+
+    /// Returns the request that selects the entries to redact.
+    fn to_request(&self) -> Value {
+        let mut request = self.conditions.to_json();
+        request["reason"] = json!(self.reason);
+        for (name, value) in [("binding", &self.binding), ("log", &self.name)] {
+            if let Some(value) = value {
+                request[name] = json!(value);
+            }
+        }
+        if self.mentions {
+            request["mentions"] = json!(true);
+        }
+        request
+    }
 }
 
 /// Redacts entries and waits until all nodes have erased their text. The exit code is 1 if a legal hold protects some
-/// of the entries, or if a file of the archive is missing or may keep a text.
+/// of the entries, if a file of the archive is missing or may keep a text, or if other entries may still mention the user or
+/// tenant.
 ///
 /// # Errors
 /// If the cluster rejects the request, or no node responds in time.
@@ -108,21 +133,22 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         outln!("The entry is redacted, and no node has its text any more.");
         return Ok(exit::from_success(is_searched && is_erased));
     }
+    let request = args.to_request();
     let done = match &args.from_ledger {
         Some(file) => reapply_redactions(&client, file, &args.reason).await?,
-        None => redact_matching(&patient, &args).await?,
+        None => redact_matching(&patient, &args, &request).await?,
     };
     out!("{}", format_summary(&done));
     let mut is_complete = done.held == 0 && done.archive_errors.is_empty();
     if let Some(erasure) = done.erasure {
         is_complete &= wait_for_erasure(&client, erasure).await?;
         outln!("No node has the text of a redacted entry any more.");
-        if !args.conditions.user.is_empty() {
-            mentions::report(&client, &args.nodes, &args.conditions.user).await;
+        if !args.accept_mentions {
+            is_complete &= check_mentions(&patient, &args, request).await;
         }
     }
     if !is_complete {
-        errln!("The erasure is incomplete: some texts remain, as listed above.");
+        errln!("The erasure is incomplete: some texts may remain, as listed above.");
     }
     Ok(exit::from_success(is_complete))
 }
@@ -156,35 +182,30 @@ async fn redact_one(client: &Client, args: &Args, entry: &Name) -> Result<Redact
     Ok(client.call(&redact).await?.json()?)
 }
 
-async fn redact_matching(client: &Client, args: &Args) -> Result<Redactions, Error> {
+async fn redact_matching(
+    client: &Client,
+    args: &Args,
+    request: &Value,
+) -> Result<Redactions, Error> {
     if let Some(range) = args.conditions.describe_range() {
         errln!("{range}");
     }
-    let mut new = args.conditions.to_json();
-    new["reason"] = json!(args.reason);
-    for (name, value) in [("binding", &args.binding), ("log", &args.name)] {
-        if let Some(value) = value {
-            new[name] = json!(value);
-        }
-    }
-    let send = async |dry_run: bool| -> Result<Redactions, Error> {
-        let mut new = new.clone();
-        let mut total = Redactions::default();
-        new["dryRun"] = json!(dry_run);
-        new["cursor"] = json!(args.cursor);
-        loop {
-            let request = Request::post(PATH, to_json(&new)).once();
-            let mut page: Redactions = client.call(&request).await?.json()?;
-            args.remove_accepted(&mut page.archive_errors);
-            report_archive_errors(&page.archive_errors);
-            total = add_page(total, page);
-            let Some(cursor) = &total.cursor else { return Ok(total) };
-            new["cursor"] = json!(cursor);
+    let send = async |dry_run: bool| {
+        let mut request = request.clone();
+        request["dryRun"] = json!(dry_run);
+        request["cursor"] = json!(args.cursor);
+        let on_page = |total: &Redactions, errors: &[String]| {
+            report_archive_errors(errors);
             // A resumed command does not revisit earlier pages, so none of them may have left a text behind.
-            if !dry_run && total.held == 0 && total.archive_errors.is_empty() {
+            if let Some(cursor) = &total.cursor
+                && !dry_run
+                && total.held == 0
+                && total.archive_errors.is_empty()
+            {
                 errln!("Searching the archive. To continue from here: --cursor {cursor}");
             }
-        }
+        };
+        send_pages(client, args, request, on_page).await
     };
     if !args.dry_run && !args.yes {
         err!("{}", format_summary(&send(true).await?));
@@ -193,6 +214,61 @@ async fn redact_matching(client: &Client, args: &Args) -> Result<Redactions, Err
         }
     }
     send(args.dry_run).await
+}
+
+/// Sends `request` until its response has no cursor. Calls `on_page` with the total so far, and the page's errors.
+async fn send_pages(
+    client: &Client,
+    args: &Args,
+    mut request: Value,
+    on_page: impl Fn(&Redactions, &[String]),
+) -> Result<Redactions, Error> {
+    let mut total = Redactions::default();
+    loop {
+        let post = Request::post(PATH, to_json(&request)).once();
+        let mut page: Redactions = client.call(&post).await?.json()?;
+        args.remove_accepted(&mut page.archive_errors);
+        let known = total.archive_errors.len();
+        total = add_page(total, page);
+        on_page(&total, &total.archive_errors[..total.archive_errors.len() - known]);
+        let Some(cursor) = &total.cursor else { return Ok(total) };
+        request["cursor"] = json!(cursor);
+    }
+}
+
+/// Repeats `request` as a dry run for mentions, in every binding, and prints what remains. Returns true if the search has
+/// finished without finding any.
+async fn check_mentions(client: &Client, args: &Args, mut request: Value) -> bool {
+    let ids = [&args.conditions.user[..], &args.conditions.tenant].concat();
+    if ids.is_empty() {
+        return true;
+    }
+    request["dryRun"] = json!(true);
+    request["mentions"] = json!(true);
+    let search = async {
+        let mut is_clean = true;
+        for binding in list_log_bindings(client).await? {
+            request["binding"] = json!(binding);
+            let found = send_pages(client, args, request.clone(), |_, _| ()).await?;
+            if found.redacted + found.held > 0 {
+                mentions::report(client, &args.nodes, &binding, &ids, &found).await?;
+                is_clean = false;
+            }
+            if let Some(error) = found.archive_errors.first() {
+                errln!(
+                    "The search for mentions in {} is incomplete: {}",
+                    sanitize(&binding),
+                    sanitize(error)
+                );
+                is_clean = false;
+            }
+        }
+        Ok(is_clean)
+    };
+    search.await.unwrap_or_else(|error: Error| {
+        errln!("The search for mentions is incomplete: {}", sanitize(&error.to_string()));
+        false
+    })
 }
 
 /// Adds the next response to the total of the earlier ones.
@@ -330,6 +406,10 @@ async fn wait_for_erasure(client: &Client, erasure: u64) -> Result<bool, Error> 
             ([], false) => break status,
             ([], true) => "Waiting until the archive has erased the text.".to_owned(),
             (nodes, _) => format!("These nodes still have to erase the text: {nodes:?}"),
+        };
+        let pending = match waited > HINT_AFTER {
+            true => format!("{pending} (`tallykeep status` says why)"),
+            false => pending,
         };
         if pending != shown {
             errln!("Redacted. {pending}");

@@ -15,7 +15,7 @@ use crate::audit::query::warn_if_partial;
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::pages::Pager;
 use crate::terminal::{self, Table, sanitize, to_json};
-use crate::{CsvOptions, Endpoints, Error, time};
+use crate::{CsvOptions, Endpoints, Error, errln, time};
 
 /// Arguments of `tallykeep usage`.
 #[derive(Clone, Debug, clap::Args)]
@@ -140,6 +140,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         if cursor.is_none() {
             let parse_header = |name| response.header(name)?.parse().ok();
             warn_if_partial(parse_header("x-expired-until"), parse_header("x-archived-until"));
+            if let Some(count) = parse_header("x-redacted-omitted") {
+                errln!(
+                    "warning: {count} entries of the usage logs in this range are redacted, so statements may be missing"
+                );
+            }
         }
         if let Some(dir) = &args.receipts {
             for path in periods.iter().flat_map(|period| &period.receipts) {

@@ -147,6 +147,12 @@ pub(crate) fn describe_usage(operation: Operation<'_>) -> Operation<'_> {
     operation
         .description("See docs/guide/invoices.md.")
         .response_body::<api::UsagePage>()
+        .response_header(
+            200,
+            "X-Redacted-Omitted",
+            "Up to this many statements or corrections of the range are redacted.",
+            "integer",
+        )
         .response_header(200, "X-Expired-Until", "As `expiredUntil` of a query, in ms.", "integer")
         .response_header(
             200,

@@ -1,7 +1,7 @@
 //! Searches the JSON of an entry: for the values at a path, or for a substring.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use serde::Deserialize;
@@ -180,6 +180,31 @@ pub(crate) fn contains_text(
         }
     }
     false
+}
+
+/// Returns true if a whole string of an entry is one of the [folded](fold_case) `ids`, which are values of `own_field`.
+///
+/// Numbers do not count, because amounts and other ids often equal a numeric id. The server stores the entry's standard
+/// ids as strings even if they were numbers, so digits in those do not count either.
+pub(crate) fn mentions_id(body: &str, own_field: Field, ids: &BTreeSet<String>) -> bool {
+    let mut depth = 0;
+    let mut is_other_id = false;
+    Tokens(body).any(|token| {
+        match token.json {
+            "{" | "[" => depth += 1,
+            "}" | "]" => depth -= 1,
+            json if token.is_name && depth == 1 => {
+                let name = json.trim_matches('"');
+                is_other_id = matches!(name, "id" | "clientId" | "userId" | "tenant")
+                    && name != own_field.name();
+            }
+            _ => {}
+        }
+        token.decode_string().filter(|_| !token.is_name).is_some_and(|value| {
+            let is_other_number = is_other_id && value.bytes().all(|byte| byte.is_ascii_digit());
+            !is_other_number && ids.contains(&fold_case(&value))
+        })
+    })
 }
 
 /// Returns true if the server writes an id or a hash to `name` within the entry's `field`. Both names are quoted.
@@ -375,6 +400,21 @@ mod tests {
                 filter.accepts_content(body.as_bytes(), &filter.build_needles(), &mut 0).unwrap()
             );
             assert!(!contains_text(body, text), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_id_is_mentioned_only_by_a_whole_string() {
+        let ids = ["ann", "42"].map(str::to_owned).into();
+        for (body, is_mention) in [
+            (r#"{"userId":"42"}"#, true),
+            (r#"{"details":{"to":["\u0041nn"]}}"#, true),
+            (r#"{"tenant":"ann"}"#, true),
+            (r#"{"tenant":"1","details":{"id":"42"}}"#, true),
+            (r#"{"details":{"ann":"joann","amount":42}}"#, false),
+            (r#"{"id":"42","tenant":"42"}"#, false),
+        ] {
+            assert_eq!(mentions_id(body, Field::UserId, &ids), is_mention, "{body}");
         }
     }
 

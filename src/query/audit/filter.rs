@@ -12,7 +12,9 @@ use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
 
-use super::details::{DetailsPath, Scalar, contains_text, fold_case, parse_indexed_fields, to_str};
+use super::details::{
+    DetailsPath, Scalar, contains_text, fold_case, mentions_id, parse_indexed_fields, to_str,
+};
 use crate::bounds::BYTES_PER_ROW;
 
 /// The shards that a query covers.
@@ -97,6 +99,8 @@ pub struct Filter {
     pub excluded_details: BTreeMap<DetailsPath, BTreeSet<Scalar>>,
     /// A text that one of the entry's strings or numbers must contain.
     pub contains: Option<String>,
+    /// The [folded](fold_case) ids that are accepted for each field. One of them must be a whole string of the entry.
+    pub mentioned: Vec<(Field, BTreeSet<String>)>,
     /// Whether `contains` ignores case.
     pub ignores_case: bool,
     /// Whether `contains` matches the ids and hashes that the server adds to an entry only as a whole. Their parts are
@@ -125,6 +129,15 @@ impl Filter {
             Comparison::Exclude => &mut self.excluded_texts,
         };
         fields.entry(field).or_default().insert(text);
+    }
+
+    /// Lets the accepted users and tenants also match in other fields. The logs have their tenants in `tenant_field`.
+    pub fn include_mentions(&mut self, tenant_field: Field) {
+        for (field, own_field) in [(Field::UserId, Field::UserId), (Field::Tenant, tenant_field)] {
+            if let Some(ids) = self.texts.remove(&field) {
+                self.mentioned.push((own_field, ids.iter().map(|id| fold_case(id)).collect()));
+            }
+        }
     }
 
     /// Returns all conditions on the indexed fields.
@@ -175,7 +188,10 @@ impl Filter {
 
     /// Returns true if the filter has a condition that the indexed fields cannot decide.
     pub(crate) fn reads_bodies(&self) -> bool {
-        !self.details.is_empty() || !self.excluded_details.is_empty() || self.contains.is_some()
+        !self.details.is_empty()
+            || !self.excluded_details.is_empty()
+            || self.contains.is_some()
+            || !self.mentioned.is_empty()
     }
 
     /// Returns true if every entry in the time range matches.
@@ -246,6 +262,9 @@ impl Filter {
             path.find(body, &is_listed, rows_read).is_some()
         };
         if !self.details.iter().all(&mut has_value) || self.excluded_details.iter().any(has_value) {
+            return Ok(false);
+        }
+        if !self.mentioned.iter().all(|(field, ids)| mentions_id(body, *field, ids)) {
             return Ok(false);
         }
         Ok(self.contains.as_ref().is_none_or(|text| match self.ignores_case {

@@ -42,6 +42,34 @@ pub struct Query {
     pub percent_min: Option<u64>,
 }
 
+impl Query {
+    /// Returns the days whose usage logs may have the selected statements, in days since the Unix epoch.
+    fn log_days(&self) -> RangeInclusive<u32> {
+        let [first, last] =
+            [self.last_ms.start(), self.last_ms.end()].map(|ms| utc_day(ms.saturating_add(1)));
+        // A statement is in the log of the UTC day of its end, which differs from its last local day by at most one.
+        first.max(self.last_day.start().saturating_sub(1))
+            ..=last.min(self.last_day.end().saturating_add(1))
+    }
+
+    /// Counts the redacted entries in the usage logs that may have the selected statements. Nothing shows what they were.
+    ///
+    /// # Errors
+    /// If the state cannot be read or is corrupt.
+    pub fn count_redacted(&self, snapshot: &dyn Snapshot) -> io::Result<u64> {
+        let days = self.log_days();
+        let scope = Scope::Namespace(usage_log::NAMESPACE);
+        let mut shards = Shards::new(&scope, Order::Desc, Some(*days.end()));
+        let mut count = 0;
+        while let Some((Some(day), _, shard)) = shards.next(snapshot, &Filter::default())?
+            && days.contains(&day)
+        {
+            count += shard.redacted;
+        }
+        Ok(count)
+    }
+}
+
 /// One period of one identifier under one limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Period {
@@ -185,19 +213,14 @@ impl Page<'_> {
         snapshot: &dyn Snapshot,
         (from_day, before): (u32, u64),
     ) -> io::Result<Option<Cursor>> {
-        let Query { type_, identifier, identifier_prefix, last_ms, last_day: days, .. } =
-            self.query;
+        let Query { type_, identifier, identifier_prefix, .. } = self.query;
         let mut filter = Filter::default().with(Field::Action, STATEMENT);
         for (field, text) in [(Field::Type, type_), (Field::UserId, identifier)] {
             filter = text.iter().fold(filter, |filter, text| filter.with(field, text));
         }
         // The index has only whole identifiers. A search for the text avoids parsing most of the other statements.
         filter.contains = (!identifier_prefix.is_empty()).then(|| identifier_prefix.clone());
-        let [first_day, last_day] =
-            [last_ms.start(), last_ms.end()].map(|ms| utc_day(ms.saturating_add(1)));
-        // A statement is in the log of the UTC day of its end, which differs from its last local day by at most one.
-        let first_day = first_day.max(days.start().saturating_sub(1));
-        let last_day = last_day.min(days.end().saturating_add(1));
+        let (first_day, last_day) = self.query.log_days().into_inner();
         let scope = Scope::Namespace(usage_log::NAMESPACE);
         let mut shards = Shards::new(&scope, Order::Desc, Some(from_day.min(last_day)));
         while let Some((Some(day), _, shard)) = shards.next(snapshot, &filter)?

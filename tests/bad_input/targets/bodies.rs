@@ -158,6 +158,7 @@ pub fn query(body: &[u8]) -> Verdict {
         contains,
         ignores_case,
         matches_whole_ids: _,
+        mentioned: _,
         is_confined: _,
         order,
     } = filter;

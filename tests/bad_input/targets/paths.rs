@@ -71,6 +71,7 @@ pub fn parameters(text: &[u8]) -> Verdict {
         contains,
         ignores_case,
         matches_whole_ids: _,
+        mentioned: _,
         is_confined: _,
         order,
     } = &filter;

@@ -105,7 +105,6 @@ async fn redaction_by_user_id_erases_the_matching_entries_from_all_audit_logs() 
         code == Some(0) && output.starts_with("LOG") && output.contains("1 entries were"),
         "{output}"
     );
-    assert!(output.contains("No live entry of any binding contains"), "{output}");
 
     let recorded = async |action: &str| {
         let path = "/do/AUDIT_LOGGER/name/tallykeep.system/query";
@@ -140,27 +139,25 @@ async fn redaction_reports_the_remaining_mentions_of_a_user_and_can_erase_them_b
     api.log_at(1, "/do/AUDIT_LOGGER/name/neil/log", mention(user)).await;
 
     for redacted in [1, 0] {
-        let output = cluster.command_ok(&format!("redact --reason r --user {user} --yes")).await;
+        let (code, output) = redact(&cluster, &format!("--user {user} --yes")).await;
         assert!(output.contains(&format!("{redacted} entries were redacted")), "{output}");
-        assert_eq!(output.matches("still contain").count(), 2, "{output}");
-        for (count, logs) in [(2, "daily logs"), (1, "log neil")] {
-            let heading = format!("{count} live entries in the {logs} of AUDIT_LOGGER");
-            let mut lines = output.lines().skip_while(|line| !line.starts_with(&heading));
-            let query = lines.nth(1).expect(&output).replacen("tallykeep", "\"$0\"", 1);
+        assert!(code == Some(1) && output.contains("2 entries of AUDIT_LOGGER still"), "{output}");
+        let run_query = |query: &str| {
+            let query = query.replacen("tallykeep", "\"$0\"", 1);
             let mut shell = Command::new("sh");
             shell.args(["-c", &query, env!("CARGO_BIN_EXE_tallykeep")]);
             let shown = shell.env("TALLYKEEP_TOKEN", api.token().unwrap()).output().unwrap();
-            let table = String::from_utf8_lossy(&shown.stdout).to_lowercase();
-            assert_eq!(table.matches("neil").count(), count, "{shown:?}");
-        }
+            String::from_utf8_lossy(&shown.stdout).to_lowercase().matches("neil").count()
+        };
+        let queries = output.lines().filter(|line| line.contains("tallykeep query"));
+        assert_eq!(queries.map(run_query).sum::<usize>(), 3, "{output}");
+    }
+    for option in ["--accept-mentions", "--type other", "--until 2020-01-01"] {
+        let (code, output) = redact(&cluster, &format!("--user {user} --yes {option}")).await;
+        assert_eq!(code, Some(0), "{option}: {output}");
     }
     let admin_log = "count --binding AUDIT_LOGGER --object tallykeep.system --contains neil";
     assert_eq!(cluster.command_ok(admin_log).await, "0\n");
-
-    // The nodes reject a search for a text of this length.
-    let (code, output) = redact(&cluster, &format!("--user {} --yes", "x".repeat(513))).await;
-    assert!(code == Some(0) && output.contains("is partial"), "{output}");
-    assert!(output.contains("tallykeep query") && !output.contains("No live"), "{output}");
 
     let page = api.query_at(1, "/query", &json!({"type": "login"})).await;
     let [id, token_id] = ["id", "writtenBy"].map(|name| page["entries"][0][name].as_str().unwrap());
@@ -172,6 +169,31 @@ async fn redaction_reports_the_remaining_mentions_of_a_user_and_can_erase_them_b
         let (_, output) = redact(&cluster, &format!("--contains {text} --dry-run")).await;
         assert!(output.contains(&format!("{count} entries would")), "{text}: {output}");
     }
+    let (code, output) = redact(&cluster, &format!("--user {user} --mentions --yes")).await;
+    assert!(code == Some(0) && output.contains("2 entries were redacted"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redaction_fails_while_a_usage_log_names_the_tenant_and_usage_then_warns_of_the_gap() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    cluster.command_ok("policy put api calls=10/day,metered").await;
+    let charge =
+        json!({"type": "api", "identifier": "42", "cost": 1, "time": now_ms() - 2 * DAY_MS});
+    assert_eq!(api.post(1, "/charge", charge.to_string()).await.status, 200);
+    for fields in [r#""tenant":42"#, r#""tenant":7,"userId":42,"details":{"amount":42}"#] {
+        api.log(1, format!(r#"{{"type":"t","action":"a",{fields}}}"#)).await;
+    }
+    let (code, output) = redact(&cluster, "--tenant 42 --yes").await;
+    assert!(code == Some(1) && output.contains("1 entries of tallykeep.usage still"), "{output}");
+    assert!(!output.contains("of AUDIT_LOGGER"), "{output}");
+    assert_eq!(cluster.command("usage").await.2, "");
+
+    let (code, output) =
+        redact(&cluster, "--tenant 42 --yes --mentions --binding=tallykeep.usage").await;
+    assert!(code == Some(0) && output.contains("1 entries were redacted"), "{output}");
+    assert!(cluster.command("usage").await.2.contains("statements may be missing"));
+    assert_eq!(cluster.command("usage --since 1h").await.2, "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -42,7 +42,7 @@ const ARCHIVED_UNTIL: HeaderName = HeaderName::from_static("x-archived-until");
 /// `X-Restore-Time`: a restore at this time, in ms since the Unix epoch, may have lost entries of the period.
 const RESTORE_TIME: HeaderName = HeaderName::from_static("x-restore-time");
 /// `X-Redacted-Omitted`: up to this many entries of the period are redacted, so the filter cannot match them.
-const REDACTED_OMITTED: HeaderName = HeaderName::from_static("x-redacted-omitted");
+pub(crate) const REDACTED_OMITTED: HeaderName = HeaderName::from_static("x-redacted-omitted");
 
 /// How long rare matches wait for a full chunk. A proxy would end a silent response, and a waiting entry would escape a
 /// redaction.

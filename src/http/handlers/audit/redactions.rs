@@ -4,10 +4,12 @@
 //! of the archive needs several requests. A request proposes small commands, so that checks are served in between. The
 //! nodes then erase the text from their files, and clients poll for completion with a request that is not recorded.
 
+use std::time::Duration;
+
 use axum::extract::State;
 use futures_util::future::join_all;
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
@@ -17,6 +19,7 @@ use tallykeep_api_types::{
 use tallykeep_archive::{Criteria, ERRORS_MAX, Search};
 use tallykeep_machine::audit::{legal_hold, redaction};
 use tallykeep_machine::format::REDACT_ENTRIES_MAX;
+use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{
     Field, NamespaceId, ObjectRef, Operation, Outcome, Redact, RedactStatus, Rejection, Settings,
     keys,
@@ -41,6 +44,10 @@ use crate::bounds::ARCHIVE_SEARCH_TIME_MAX;
 use crate::context::api::{Api, ApiState, ClientApi};
 use crate::context::calls::{COPIES, report_copies};
 use crate::middleware::auth::{describe_filter, set_audit_details};
+
+/// How long a redaction that has begun waits for disk space, and how often it tries.
+const LOW_DISK_WAIT_MAX: Duration = Duration::from_secs(60);
+const LOW_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `POST /admin/redactions/{object}`: redacts one entry. If the entry is already redacted, the request starts another
 /// erasure, in case the text has reappeared in a node's files.
@@ -92,9 +99,15 @@ pub(crate) async fn redact_matching(api: ClientApi, body: Payload) -> HttpResult
     let new: FilteredRedaction<'_> = api::parse_strict(source.text().as_bytes())?;
     let filter = json::build_filter(&source, new.filter())?;
     validate_filter(&filter)?;
-    let filter = Filter { matches_whole_ids: true, ..filter };
+    let mut filter = Filter { matches_whole_ids: true, ..filter };
     let binding = api.bindings.resolve(Class::AuditLogger, new.binding.as_deref())?;
     let mut what = describe_filter(&filter);
+    if new.mentions {
+        what["mentions"] = json!(true);
+        // The `userId` of a usage log is the customer, who may be a tenant.
+        let is_usage = binding.namespace.id() == usage_log::NAMESPACE;
+        filter.include_mentions(if is_usage { Field::UserId } else { Field::Tenant });
+    }
     what["reason"] = json!(new.reason);
     what["dryRun"] = json!(new.dry_run);
     what["binding"] = json!(binding.name);
@@ -307,10 +320,27 @@ async fn redact_entries(
     mut entries: &[RedactedEntry],
     tally: &mut Summary,
 ) -> Result<()> {
+    let mut progressed_at = Instant::now();
     while !entries.is_empty() {
+        api.custodian.pace_redaction(&mut tally.room_bytes).await.map_err(|error| {
+            let message = format!("the erasure must first free disk space, but {error}");
+            Error::new(Code::InsufficientStorage, message)
+        })?;
         let next = entries.iter().take(REDACT_ENTRIES_MAX).cloned().collect();
         let redact = Operation::Redact(Redact { object: object.clone(), entries: next });
-        let results = redact_batch(api, redact, entries.len()).await?;
+        let results = match redact_batch(api, redact, entries.len()).await {
+            // This redaction may have used the other nodes' space, which their erasures then free.
+            Err(error)
+                if error.code == Code::InsufficientStorage
+                    && tally.total.redacted > 0
+                    && progressed_at.elapsed() < LOW_DISK_WAIT_MAX =>
+            {
+                sleep(LOW_DISK_RETRY_INTERVAL).await;
+                continue;
+            }
+            results => results?,
+        };
+        progressed_at = Instant::now();
         entries = &entries[results.len()..];
         tally.add(&object.title(), results);
     }
@@ -351,6 +381,8 @@ struct Summary {
     log: Option<String>,
     /// The result for the most recent entry.
     status: Option<RedactStatus>,
+    /// The disk space that the redaction has found: see `Custodian::pace_redaction`.
+    room_bytes: Option<u64>,
 }
 
 impl Summary {

@@ -18,7 +18,7 @@ use crate::base::error::HttpResult;
 use crate::base::parameters::{UsageParameters, invalid_parameter};
 use crate::context::api::ClientApi;
 use crate::context::scope::ObjectScope;
-use crate::handlers::audit::export::add_gap_headers;
+use crate::handlers::audit::export::{REDACTED_OMITTED, add_gap_headers};
 
 /// `GET /usage`: returns a page of usage periods as JSON, or all periods as CSV.
 pub(crate) async fn list_usage(
@@ -69,6 +69,15 @@ pub(crate) async fn list_usage(
             percent_min,
         },
     };
+    let has_statements = is_open != Some(true) && percent_min.is_none();
+    let mut redacted = 0;
+    if has_statements {
+        let query = reader.query.clone();
+        let count = move |source: &dyn tallykeep_query::SnapshotSource, _| {
+            query.count_redacted(&*source.snapshot_without_cells()).map_err(Error::read_failed)
+        };
+        redacted = reader.api.run_inspection(count).await?;
+    }
     let mut response = listing::respond(
         reader,
         query.format,
@@ -78,7 +87,10 @@ pub(crate) async fn list_usage(
         request,
     )
     .await?;
-    if is_open != Some(true) && percent_min.is_none() {
+    if redacted > 0 {
+        response.headers_mut().insert(REDACTED_OMITTED, redacted.into());
+    }
+    if has_statements {
         let filter = Filter { start_ms: Some(start_ms), ..Filter::default() };
         let gap =
             find_gap(node.state(), &Scope::Namespace(usage_log::NAMESPACE), &filter, node.now_ms());
