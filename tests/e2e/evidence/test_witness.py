@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from tallykeep_testing import BINARY
-from tallykeep_testing.cluster import Cluster
+from tallykeep_testing.cluster import Cluster, running_cluster
 from tallykeep_testing.http import fetch, get, send
 from tallykeep_testing.ports import free_address
 from tallykeep_testing.wait import wait_for
@@ -69,6 +70,19 @@ def wait_for_outcome(cluster: Cluster, outcome: str) -> None:
     metric = f'tallykeep_witness_requests_total{{outcome="{outcome}",witness="{NAME}"}}'.encode()
     nodes = cluster.endpoints
     wait_for(outcome, lambda: any(metric in get(f"{node}/metrics").content for node in nodes))
+
+
+def test_nodes_reach_a_witness_through_https_proxy(
+    witness: Witness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address = witness.url.removeprefix("http://")
+    settings = f'[[ledger.witnesses]]\nurl = "https://{address}"\nkey = "{witness.key}"\n'
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        monkeypatch.setenv("HTTPS_PROXY", "http://%s:%d" % proxy.getsockname())
+        monkeypatch.setenv("NO_PROXY", "")
+        proxy.settimeout(60)
+        with running_cluster(1, settings), proxy.accept()[0] as connection:
+            assert connection.makefile().readline().startswith(f"CONNECT {address} ")
 
 
 def test_witness_reports_a_conflict_after_all_nodes_are_rolled_back_to_older_data(

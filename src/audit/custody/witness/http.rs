@@ -39,7 +39,6 @@ impl HttpWitness {
             .tls_backend_preconfigured(trust.reqwest_config())
             // A witness must not be able to redirect this node to addresses in the node's own network.
             .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
             // Requests are rare, and a connection that the witness has closed meanwhile would count as silence.
             .pool_max_idle_per_host(0)
             .build();
