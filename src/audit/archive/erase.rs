@@ -5,7 +5,7 @@
 //! must match too. Unsigned files are edited like all others.
 //!
 //! A corrupt file may still contain a text, or be replaced by a copy that does. So its redaction stays pending, and every
-//! leader tries it again, but the archiver does not fail.
+//! leader tries it again, but the archiver does not fail. The same applies to a file in cold storage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -110,7 +110,9 @@ impl Archiver {
                     let replaced = self.replace_corrupt(log, &file).await;
                     health.erase_errors.extend(replaced.err().map(|error| error.to_string()));
                 }
-                let errors = match self.archive.is_permanent(&error, &file).await {
+                let needs_operator = matches!(error, ReadError::Cold)
+                    || self.archive.is_permanent(&error, &file).await;
+                let errors = match needs_operator {
                     true => &mut health.corrupt_files,
                     false => &mut health.erase_errors,
                 };

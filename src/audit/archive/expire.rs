@@ -144,8 +144,8 @@ impl Archiver {
         Ok(from.map(|from| Faults { from, corrupt }))
     }
 
-    /// Verifies an archive file, or returns the cached result. Returns `None` if the file's tree is not a prefix of the
-    /// cluster's log, which can happen after a disk rollback.
+    /// Verifies an archive file, or returns the cached result. Returns `None` for a file that is kept, but does not
+    /// count: it is in cold storage, or its tree is not a prefix of the cluster's log, as after a disk rollback.
     async fn verify_file_cached(
         &mut self,
         object: &ObjectRef,
@@ -176,6 +176,7 @@ impl Archiver {
             }
             Ok(_) | Err(ReadError::Unsigned) => Verdict::Unsigned,
             Err(ReadError::Corrupt(why)) => Verdict::Corrupt(why),
+            Err(ReadError::Cold) => return Ok(None),
             Err(ReadError::Io(error)) => return Err(error),
         };
         if shard.number == ledger::NUMBER {

@@ -14,7 +14,7 @@ pub struct Health {
     /// The last error while the archive keeps failing: from the second failure until a complete sweep succeeds. A single
     /// failure is normal when a cluster starts.
     pub failure: Option<Failure>,
-    /// The corrupt files that may contain redacted texts, as of the last complete attempt to erase them.
+    /// The corrupt or cold files that may contain redacted texts, as of the last complete attempt to erase them.
     pub unerased: Option<Failure>,
     /// The directories of the incarnations that have taken over from this one, although it is running.
     pub takeovers: BTreeSet<String>,
@@ -22,7 +22,7 @@ pub struct Health {
     pub(super) ignored_ledgers: Vec<String>,
     /// The errors since the archiver last began at the first redaction that is not erased.
     pub(super) erase_errors: Vec<String>,
-    /// A message about each corrupt file that the archiver has skipped in the same period.
+    /// A message about each corrupt or cold file that the archiver has skipped in the same period.
     pub(super) corrupt_files: Vec<String>,
     /// Whether the archiver has had no error since it started its latest sweep over all logs.
     pub(super) is_sweep_clean: bool,
@@ -40,7 +40,7 @@ pub struct Failure {
 }
 
 impl Health {
-    /// Returns a message about each file that the archiver ignores, because it is unsigned, corrupt or wrongly named.
+    /// Returns a message about each file that the archiver ignores, because it is unsigned, corrupt, cold or wrongly named.
     pub fn ignored(&self) -> BTreeSet<String> {
         let corrupt = self.unerased.iter().flat_map(|it| &it.errors);
         self.ignored_ledgers.iter().chain(corrupt).take(ERRORS_MAX).cloned().collect()

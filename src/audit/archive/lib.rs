@@ -16,6 +16,7 @@
 //! file.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+mod bucket;
 mod erase;
 mod expire;
 mod export;
@@ -26,6 +27,7 @@ mod replay;
 mod search;
 mod store;
 mod survey;
+mod transport;
 mod trust;
 mod write;
 
@@ -58,6 +60,7 @@ use replay::Replay;
 pub use search::{Criteria, Search};
 pub use store::Archive;
 use survey::Survey;
+pub use transport::UPLOAD_PARTS_MAX;
 
 /// How often the leader checks for new redactions, and archives the next batch of logs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

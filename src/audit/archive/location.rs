@@ -4,10 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use object_store::ObjectStore;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::AmazonS3;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use url::Url;
+
+use super::bucket::Bucket;
 
 /// A local directory, or a prefix in a bucket.
 #[derive(Clone)]
@@ -18,7 +20,7 @@ pub struct Location {
     pub prefix: Path,
     /// The local directory, or `None` for a bucket.
     pub dir: Option<PathBuf>,
-    /// The same as `store`, if that is a bucket.
+    /// A client that lists `store` in pages, if that is a bucket.
     pub bucket: Option<Arc<AmazonS3>>,
 }
 
@@ -47,18 +49,8 @@ impl Location {
         }
         check_endpoint(|name| std::env::var(name).ok())?;
         tallykeep_tls::install_provider();
-        let environment = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
-        let environment = environment.map(|(name, value)| (name.to_ascii_lowercase(), value));
-        // AWS rejects an upload without a checksum if the bucket has Object Lock.
-        let checksum = [("aws_checksum_algorithm".to_owned(), "sha256".to_owned())];
-        let mut builder = AmazonS3Builder::new().with_url(url);
-        for (name, value) in checksum.into_iter().chain(environment) {
-            if let Ok(key) = name.parse() {
-                builder = builder.with_config(key, value);
-            }
-        }
-        let bucket = Arc::new(builder.build().map_err(unusable)?);
-        Ok(Self { store: bucket.clone(), prefix, dir: None, bucket: Some(bucket) })
+        let bucket = Arc::new(Bucket::open(url).map_err(unusable)?);
+        Ok(Self { bucket: Some(bucket.plain.clone()), store: bucket, prefix, dir: None })
     }
 }
 

@@ -1,11 +1,13 @@
 //! The files of an archive: how they are listed, read and written. [`tallykeep_tlog::archive`] has their names.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::error::Error;
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::ops::Range;
 use std::sync::Arc;
 use std::{fs, io};
 
+use async_compression::Level;
 use async_compression::tokio::bufread::GzipDecoder;
 use async_compression::tokio::write::GzipEncoder;
 use object_store::buffered::{self, BufWriter};
@@ -20,11 +22,14 @@ use tallykeep_tlog::bundle::{Header, Item, LINE_BYTES_MAX, Reader};
 use tallykeep_tlog::{Hash, Origin, Proof, leaf_hash};
 
 use super::location::Location;
+use super::transport::UPLOAD_PARTS_MAX;
 
 /// Number of bytes that one request reads from a file.
 const REQUEST_BYTES: usize = 8 << 20;
 /// A download returns its lines in chunks of about this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
+/// On access logs, this takes 40% less CPU time than the default level, for 4% larger files.
+const GZIP_LEVEL: Level = Level::Precise(3);
 
 /// The storage of the audit log's archive: a local directory or a bucket.
 #[derive(Clone)]
@@ -73,6 +78,9 @@ pub(super) enum ReadError {
     /// The file fails [`Archive::is_signed`], or has a receipt that is not trusted.
     #[from(skip)]
     Unsigned,
+    /// The bucket has moved the file to a storage class from which it must be restored before it can be read.
+    #[from(skip)]
+    Cold,
     /// An I/O error, which does not imply that the file is corrupt.
     Io(io::Error),
 }
@@ -88,6 +96,9 @@ impl ReadError {
         io::Error::other(match self {
             Self::Corrupt(why) => format!("{path} is corrupt: {why}"),
             Self::Unsigned => format!("{path} is not signed by this cluster"),
+            Self::Cold => {
+                format!("{path} is in cold storage: restore it in the bucket, but do not remove it")
+            }
             Self::Io(error) => format!("{path}: {}", error.to_string().escape_debug()),
         })
     }
@@ -176,11 +187,16 @@ impl Archive {
         if self.location.dir.is_some() {
             return false;
         }
-        let path = dir.clone().join("versioning-probe");
+        let store = &self.location.store;
+        // A concurrent search must not delete this probe.
+        let path = dir.clone().join(format!("{:016x}.versioning-probe", rand::random::<u64>()));
         // The leader reports a bucket that rejects writes.
-        let written = self.location.store.put(&path, PutPayload::new()).await;
-        let _ = self.location.store.delete(&path).await;
-        written.is_ok_and(|written| written.version.is_some())
+        let written = store.put(&path, PutPayload::new()).await;
+        // Cloudflare R2 keeps no versions. It names one in the response to a write, but not to a read.
+        let has_version = written.is_ok_and(|written| written.version.is_some())
+            && store.head(&path).await.map_or(true, |meta| meta.version.is_some());
+        let _ = store.delete(&path).await;
+        has_version
     }
 
     /// Reads a file's metadata again, including the version, which listings omit. Returns true if it has changed.
@@ -192,7 +208,7 @@ impl Archive {
     /// Returns true if reading a file again would fail again. A file that was replaced since it was listed only seems
     /// corrupt.
     pub(super) async fn is_permanent(&self, error: &ReadError, file: &File) -> bool {
-        if matches!(error, ReadError::Io(_)) {
+        if matches!(error, ReadError::Io(_) | ReadError::Cold) {
             return false;
         }
         // Some servers omit the quotes in listings.
@@ -259,7 +275,8 @@ impl Archive {
     }
 
     pub(super) fn start_upload(&self, path: Path) -> Upload {
-        Upload(GzipEncoder::new(BufWriter::new(self.location.store.clone(), path)))
+        let parts = BufWriter::new(self.location.store.clone(), path);
+        Upload(GzipEncoder::with_quality(parts.with_max_concurrency(UPLOAD_PARTS_MAX), GZIP_LEVEL))
     }
 }
 
@@ -339,13 +356,19 @@ impl Download {
 /// file.
 async fn read_line(text: &mut Text) -> Result<Vec<u8>, ReadError> {
     let mut line = Vec::new();
-    match text.take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await {
-        Ok(_) => Ok(line),
-        Err(error) if error.get_ref().is_some_and(|why| why.is::<object_store::Error>()) => {
-            Err(ReadError::Io(error))
-        }
-        Err(error) => Err(ReadError::corrupt(error)),
-    }
+    let Err(error) = text.take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await else {
+        return Ok(line);
+    };
+    Err(match error.get_ref().and_then(|why| why.downcast_ref::<object_store::Error>()) {
+        Some(why) if is_cold(why) => ReadError::Cold,
+        Some(_) => ReadError::Io(error),
+        None => ReadError::corrupt(error),
+    })
+}
+
+/// Returns true if a read has failed because the file is in cold storage. `object_store` has S3's code only as text.
+fn is_cold(error: &object_store::Error) -> bool {
+    error.source().is_some_and(|it| it.to_string().contains("<Code>InvalidObjectState</Code>"))
 }
 
 /// An archive file that is being uploaded. The file becomes visible only when the upload finishes, and replaces any

@@ -113,7 +113,7 @@ impl Archiver {
         match self.archive.read_ledger(file, keys, select).await {
             Ok(starts) => Ok(Some(Verdict::Signed { has_own_start: !starts.is_empty() })),
             Err(ReadError::Io(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error @ ReadError::Io(_)) => Err(error.into_io(file)),
+            Err(error @ (ReadError::Io(_) | ReadError::Cold)) => Err(error.into_io(file)),
             Err(error) => {
                 let error = error.into_io(file);
                 tracing::warn!(%error, "ignoring a file of the archive");
