@@ -35,6 +35,8 @@ use crate::{Error, err, errln, exit, out, outln, time};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the command waits for an erasure before it says where to find the cause.
 const HINT_AFTER: Duration = Duration::from_secs(30);
+/// A node responds only after it has read a whole file of the archive, which may take hours over a slow link.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const PATH: [&str; 2] = ["admin", "redactions"];
 /// The arguments that apply only to redaction by filters.
 const FILTER_ARGS: [&str; 5] = ["Conditions", "dry_run", "yes", "mentions", "accept_mentions"];
@@ -179,7 +181,7 @@ async fn redact_one(client: &Client, args: &Args, entry: &Name) -> Result<Redact
         _ => unreachable!("clap asks for the entry's log"),
     };
     let redact = Request::post([PATH[0], PATH[1], binding, by, log], to_json(&new)).once();
-    Ok(client.call(&redact).await?.json()?)
+    Ok(client.call(&redact.extend_timeout(SEARCH_TIME_MAX)).await?.json()?)
 }
 
 async fn redact_matching(
@@ -225,7 +227,7 @@ async fn send_pages(
 ) -> Result<Redactions, Error> {
     let mut total = Redactions::default();
     loop {
-        let post = Request::post(PATH, to_json(&request)).once();
+        let post = Request::post(PATH, to_json(&request)).once().extend_timeout(SEARCH_TIME_MAX);
         let mut page: Redactions = client.call(&post).await?.json()?;
         args.remove_accepted(&mut page.archive_errors);
         let known = total.archive_errors.len();

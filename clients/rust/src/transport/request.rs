@@ -113,6 +113,11 @@ impl Request {
         Self { hedge: Hedge::Never, ..self.repeatable() }
     }
 
+    /// Lets the response take `time` longer than the client's timeout, for a request that a node works on for long.
+    pub fn extend_timeout(self, time: Duration) -> Self {
+        Self { wait: time, ..self }
+    }
+
     /// Sets `If-Match`, so that the cluster rejects the request unless its target has this revision.
     pub fn if_revision(self, revision: u64) -> Self {
         Self { revision: Some(revision), ..self }
