@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use object_store::path::{Path as Key, PathPart};
-use object_store::{ObjectStore, ObjectStoreExt, buffered};
+use object_store::{GetOptions, ObjectStore, ObjectStoreExt, buffered};
 use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio_util::io::SyncIoBridge;
@@ -96,6 +96,36 @@ impl BackupFile {
                 .verify(&copy.sha256, |offset, chunk| on_chunk(file, offset, chunk))?;
         }
         Ok(digests)
+    }
+
+    /// Verifies a stored file, and returns its ETag if it is in a bucket. If it still has `trusted_etag`, it is not
+    /// downloaded.
+    pub(crate) fn read_back(
+        &self,
+        bytes: u64,
+        sha256: &str,
+        trusted_etag: Option<&str>,
+    ) -> io::Result<Option<String>> {
+        // This comes first, so that a file that is replaced meanwhile is not trusted.
+        let etag = self.read_etag(bytes)?;
+        if etag.is_none() || etag.as_deref() != trusted_etag {
+            self.verify(sha256, |_, _| Ok(()))?;
+        }
+        Ok(etag)
+    }
+
+    /// Returns the ETag of a file in a bucket, if the file has this size and is not empty.
+    fn read_etag(&self, bytes: u64) -> io::Result<Option<String>> {
+        let (Self::Object(Object { store, key, runtime, .. }), 1..) = (self, bytes) else {
+            return Ok(None);
+        };
+        // Unlike a listing or a HEAD, this fails for a file in cold storage, or whose encryption key is gone.
+        let first_byte = GetOptions::new().with_range(Some(0..1));
+        let response = runtime.block_on(store.get_opts(key, first_byte))?;
+        let meta = response.meta.clone();
+        // Otherwise the connection could not be used again.
+        runtime.block_on(response.bytes())?;
+        Ok(meta.e_tag.filter(|_| meta.size == bytes))
     }
 
     /// Reads the file like [`hash`]. Fails with [`CorruptBackup`] if it is missing or has another hash.

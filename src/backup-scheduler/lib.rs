@@ -13,6 +13,7 @@ mod file;
 mod find;
 mod name;
 mod prune;
+mod reuse;
 mod schedule;
 mod signature;
 mod store;
@@ -28,9 +29,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use tallykeep_api_types::cluster::backup::{BackupManifest, File};
+use tallykeep_api_types::cluster::backup::{BackupManifest, File, SharedCopy};
 use tallykeep_machine::SINCE_0_4;
 use tallykeep_machine::audit::signers::load_signers;
 use tallykeep_raft::Node;
@@ -389,36 +391,44 @@ impl Backups {
     }
 
     /// Writes the copies that are missing or corrupt, and then the backup that refers to them. Returns the backup's id
-    /// and the number of bytes written. An error leaves a partial backup behind.
+    /// and the number of bytes written. Notifies `progress` after each copy. An error leaves a partial backup behind.
     async fn write(
         &self,
         node: &Node,
         name: &Name,
         mut contents: BackupManifest,
         source: Source,
+        progress: &Notify,
     ) -> io::Result<(String, u64)> {
         self.status.lock().collected = None;
         self.status.lock().state_bytes = contents.state_size();
-        let new_bytes = self.store.begin(name, &mut contents, &source).await?;
+        let previous = self.store.begin(name).await?;
+        let new_bytes = self.assign_copies(name, previous.as_ref(), &mut contents, &source).await?;
+        let pending = contents.files.clone();
         let mut written = 0;
-        for (file, copy) in contents.shared_files() {
+        for file in &mut contents.files {
+            let Some(copy) = file.shared.clone() else { continue };
             let left = new_bytes.saturating_sub(written);
             // A backup that cannot be removed matters only if the new one does not fit.
-            let _ = self.make_room(node, left, &contents.files).await;
-            let target = self.store.file(name).locate(copy);
-            let stored = target.clone();
-            let sha256 = copy.sha256.clone();
-            let verify = move || stored.verify(&sha256, |_, _| Ok(()));
-            // A corrupt copy keeps its name, which repairs the older backups too.
-            if let Err(error) = background::run("backup", verify).await {
-                if copy.name != name.copy_name(&copy.sha256) {
-                    tracing::warn!(%error, "replacing a damaged file of earlier backups");
+            let _ = self.make_room(node, left, &pending).await;
+            let target = self.store.file(name).locate(&copy);
+            let (stored, bytes, known) = (target.clone(), file.bytes, copy.clone());
+            let verify = move || stored.read_back(bytes, &known.sha256, known.etag.as_deref());
+            let etag = match background::run("backup", verify).await {
+                Ok(etag) => etag,
+                // A corrupt copy keeps its name, which repairs the older backups too.
+                Err(error) => {
+                    if copy.name != name.copy_name(&copy.sha256) {
+                        tracing::warn!(%error, "replacing a damaged file of earlier backups");
+                    }
+                    self.check_space(left.max(bytes)).await?;
+                    written += bytes;
+                    store::write_file(target, source.open(file)?, bytes, copy.sha256.clone())
+                        .await?
                 }
-                self.check_space(left.max(file.bytes)).await?;
-                store::write_file(target, source.open(file)?, file.bytes, copy.sha256.clone())
-                    .await?;
-                written += file.bytes;
-            }
+            };
+            file.shared = Some(SharedCopy { etag, ..copy });
+            progress.notify_one();
         }
         contents.files.extend(self.tls.is_some().then(File::signature));
         let id = self.store.finish(name, &contents, self.tls.as_deref()).await?;
@@ -453,16 +463,17 @@ impl Backups {
         }
         let cluster = sanitize_cluster(node.cluster());
         let name = Name { cluster, time_ms, incarnation, applied, node: node.id() };
-        let mut written = pin!(self.write(node, &name, contents, Source(Arc::downgrade(&backup))));
+        let (source, progress) = (Source(Arc::downgrade(&backup)), Notify::new());
+        let mut written = pin!(self.write(node, &name, contents, source, &progress));
         let limit = self.schedule.write_timeout();
-        let in_time = timeout(limit, &mut written).await;
+        let in_time = wait_while_progressing(&mut written, &progress, limit).await;
         // The checkpoint pins disk space, and prevents redacted texts from being erased.
         background::spawn("backup", move || drop(backup));
         let (id, written) = match in_time {
-            Ok(written) => written?,
-            Err(_) => {
+            Some(written) => written?,
+            None => {
                 let limit = humantime::format_duration(limit);
-                self.status.lock().error = Some(format!("{name} is not written after {limit}"));
+                self.status.lock().error = Some(format!("{name} has made no progress for {limit}"));
                 // A thread cannot be cancelled, and each new attempt would hang in another one.
                 written.await?
             }
@@ -474,6 +485,21 @@ impl Backups {
         tracing::info!(file, bytes, written, "created a scheduled backup");
         let details = json!({"node": node.id(), "file": file, "id": id, "bytes": bytes, "bytesWritten": written});
         Ok(Some(json!({"type": "admin", "action": "backup.scheduled", "details": details})))
+    }
+}
+
+/// Returns the result of `work`, or `None` once `progress` has not been notified for `limit`. A limit on the whole work
+/// would keep a large state from ever being backed up over a slow link.
+async fn wait_while_progressing<T>(
+    work: impl Future<Output = T>,
+    progress: &Notify,
+    limit: Duration,
+) -> Option<T> {
+    let stalled = async { while timeout(limit, progress.notified()).await.is_ok() {} };
+    tokio::select! {
+        biased;
+        result = work => Some(result),
+        () = stalled => None,
     }
 }
 
@@ -499,5 +525,19 @@ mod tests {
         let backups = Backups::new("file:///backups", schedule, "data".into(), 0).unwrap();
         backups.status.lock().newest_ms = Some(9000);
         assert_eq!((backups.newest_age_ms(9500), backups.newest_age_ms(1000)), (500, 8000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backup_may_take_longer_than_the_write_timeout_but_one_file_may_not() {
+        let progress = Notify::new();
+        let write = async |files_s: [u64; 3]| {
+            for file_s in files_s {
+                sleep(Duration::from_secs(file_s)).await;
+                progress.notify_one();
+            }
+        };
+        let limit = Duration::from_secs(10);
+        assert_eq!(wait_while_progressing(write([9, 9, 9]), &progress, limit).await, Some(()));
+        assert_eq!(wait_while_progressing(write([1, 11, 1]), &progress, limit).await, None);
     }
 }

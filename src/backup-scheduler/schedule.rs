@@ -6,8 +6,10 @@ use crate::name::Name;
 
 /// Upper bound on the time that each node gets to start a due backup before the next node tries.
 const TURN_MAX: Duration = Duration::from_secs(120);
-/// Lower bound on the time that a node is given to write one backup.
+/// Lower bound on the time that a node is given to write one file of a backup.
 const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(3600);
+/// Number of backup periods in which each unchanged copy in a bucket is read back once.
+const READ_BACK_PERIODS: u64 = 16;
 
 /// How often backups are created, and how many are kept.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +35,7 @@ impl Schedule {
         Duration::from_millis(self.interval_ms / 16).min(TURN_MAX)
     }
 
-    /// How long a node may take to write a backup.
+    /// How long a node may take to write one file of a backup.
     pub(crate) fn write_timeout(self) -> Duration {
         Duration::from_millis(self.interval_ms).max(WRITE_TIMEOUT_MIN)
     }
@@ -58,6 +60,17 @@ impl Schedule {
         let overdue = usize::from(!self.has_current_backup(listing, now_ms));
         let periods = self.keep.saturating_sub(newer + overdue) as u64;
         (now_ms / self.interval_ms + periods).saturating_mul(self.interval_ms).max(now_ms)
+    }
+
+    /// Returns true if a backup at `now_ms` must read back a copy that it shares with the backup at `previous_ms`.
+    ///
+    /// The copy's hash selects its periods, which spreads the downloads. If its node has made no backup in such a period,
+    /// the next one catches up.
+    pub(crate) fn is_read_back_due(self, sha256: &str, previous_ms: u64, now_ms: u64) -> bool {
+        let offset = sha256.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        let offset = u64::from(offset.unwrap_or_default());
+        let to_round = |time_ms: u64| (time_ms / self.interval_ms + offset) / READ_BACK_PERIODS;
+        to_round(previous_ms) != to_round(now_ms)
     }
 
     /// Returns true if `node` may remove the partial backup `name` while it is not writing.
@@ -88,6 +101,20 @@ mod tests {
         assert!(!is_met(11, 12));
         assert!(is_met(12, 11), "the writer's time was a little ahead");
         assert!(!is_met(1000, 11), "the clock was set back");
+    }
+
+    #[test]
+    fn each_copy_is_read_back_once_in_16_periods_even_if_its_node_skips_some() {
+        let is_due = |byte: u8, previous: u64, now: u64| {
+            let [previous_ms, now_ms] = [previous, now].map(|it| it * SCHEDULE.interval_ms);
+            SCHEDULE.is_read_back_due(&hex::encode([byte; 32]), previous_ms, now_ms)
+        };
+        assert_eq!((0..=255).filter(|byte| is_due(*byte, 100, 101)).count(), 256 / 16);
+        for byte in 0..=255 {
+            assert_eq!((100..116).filter(|it| is_due(byte, *it, it + 1)).count(), 1);
+            assert!(is_due(byte, 100, 103) != is_due(byte, 103, 116));
+            assert!(is_due(byte, 100, 116));
+        }
     }
 
     #[test]

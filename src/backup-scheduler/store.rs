@@ -10,7 +10,6 @@
 //! 3. The copies of a node are not garbage to the others while it has a marker.
 //! 4. A backup refers to no copy that is newer than itself. So even an unreadable backup cannot need the later ones.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::fs::{DirBuilder, File};
 use std::io::{self, BufReader, Cursor, ErrorKind, Read};
@@ -24,8 +23,8 @@ use object_store::{ObjectMeta, ObjectStoreExt, PutPayload};
 use tokio_util::io::SyncIoBridge;
 
 use tallykeep_api_types::bounds::BACKUP_CHUNK_BYTES;
-use tallykeep_api_types::cluster::backup::{self, BackupManifest, Digests, SharedCopy};
-use tallykeep_archive::Location;
+use tallykeep_api_types::cluster::backup::{self, BackupManifest, Digests};
+use tallykeep_archive::{Location, UPLOAD_PARTS_MAX};
 use tallykeep_raft::Backup;
 use tallykeep_runtime::background::{self, blocking};
 use tallykeep_runtime::partial::{self, PartialFile};
@@ -33,14 +32,12 @@ use tallykeep_storage::VerifyingReader;
 use tallykeep_tls::PeerTls;
 
 use crate::file::{BackupFile, Object, REQUEST_BYTES, SHARED_DIR, hash};
-use crate::name::{Name, parse_copy_time_ms};
+use crate::name::Name;
 use crate::schedule::Listing;
 use crate::signature::sign;
 
 /// Maximum number of parts of an upload. S3 allows 10,000.
 const PARTS_MAX: u64 = 9000;
-/// Maximum number of parts that are buffered and uploaded concurrently.
-const UPLOADS_MAX: usize = 2;
 
 /// A directory or a bucket that contains backups.
 #[derive(Clone)]
@@ -122,14 +119,8 @@ impl Store {
         blocking(move || backup::verify(file.open()?)).await
     }
 
-    /// Writes the marker of a new backup, and assigns a shared copy to each file of `contents`. Returns the size of the
-    /// new copies, in bytes.
-    pub async fn begin(
-        &self,
-        name: &Name,
-        contents: &mut BackupManifest,
-        source: &Source,
-    ) -> io::Result<u64> {
+    /// Writes the marker of a new backup. Returns the same node's previous backup, whose copies the new one may reuse.
+    pub async fn begin(&self, name: &Name) -> io::Result<Option<Name>> {
         if let Some(path) = self.dir().map(|dir| dir.join(format!("{name}{}", partial::SUFFIX))) {
             blocking(|| File::options().write(true).create_new(true).mode(0o600).open(path))
                 .await?;
@@ -137,32 +128,8 @@ impl Store {
             self.location.store.put(&self.partial_key(name), PutPayload::new()).await?;
         }
         let prefix = name.copy_prefix();
-        let mut known = HashMap::new();
         let own = self.list(|it| it.copy_prefix() == prefix && it.time_ms <= name.time_ms).await?;
-        // A backup that cannot be read must not prevent its own replacement.
-        if let Some(last) = own.verified.last()
-            && let Ok((last, _)) = self.read(last).await
-        {
-            // The manifest may be forged. It only suggests a time, so a copy can never overwrite one with other contents.
-            known.extend(last.shared_files().filter_map(|(_, copy)| {
-                let time_ms = parse_copy_time_ms(&copy.name, name.incarnation)?.min(name.time_ms);
-                Some((
-                    copy.sha256.clone(),
-                    Name { time_ms, ..name.clone() }.copy_name(&copy.sha256),
-                ))
-            }));
-        }
-        let mut new_bytes = 0;
-        for file in &mut contents.files {
-            let reader = source.open(file)?;
-            let sha256 = background::run("backup", || hash(reader, |_, _| Ok(()))).await?;
-            let name = known.get(&sha256).cloned().unwrap_or_else(|| {
-                new_bytes += file.bytes;
-                name.copy_name(&sha256)
-            });
-            file.shared = Some(SharedCopy { name, sha256 });
-        }
-        Ok(new_bytes)
+        Ok(own.verified.last().cloned())
     }
 
     /// Writes the tar file of a backup whose copies are complete, and removes its marker. Returns the backup's id.
@@ -224,16 +191,16 @@ impl Source {
 }
 
 /// Atomically replaces `target` with the `bytes` bytes of `reader`, and verifies them by reading them back, on a
-/// low-priority thread.
+/// low-priority thread. Returns the file's ETag if it is in a bucket.
 pub(crate) async fn write_file(
     target: BackupFile,
     reader: impl Read + Send + 'static,
     bytes: u64,
     sha256: String,
-) -> io::Result<()> {
+) -> io::Result<Option<String>> {
     let mut reader = BufReader::with_capacity(BACKUP_CHUNK_BYTES, reader);
     let read_back = move |file: &BackupFile| {
-        let read = file.verify(&sha256, |_, _| Ok(()));
+        let read = file.read_back(bytes, &sha256, None);
         read.map_err(|error| with_context("cannot read the backup back", &error))
     };
     let write = move || match &target {
@@ -242,13 +209,13 @@ pub(crate) async fn write_file(
             io::copy(&mut reader, &mut partial.file)?;
             partial.file.sync_all()?;
             read_back(&BackupFile::Path(partial.path().to_owned()))?;
-            partial.finish()
+            partial.finish().map(|()| None)
         }
         BackupFile::Object(Object { store, key, runtime, .. }) => {
             let part_bytes = usize::try_from(bytes / PARTS_MAX).map_err(io::Error::other)?;
             let upload =
                 BufWriter::with_capacity(store.clone(), key.clone(), part_bytes.max(REQUEST_BYTES));
-            let upload = upload.with_max_concurrency(UPLOADS_MAX);
+            let upload = upload.with_max_concurrency(UPLOAD_PARTS_MAX);
             let mut upload = SyncIoBridge::new_with_handle(upload, runtime.clone());
             let Err(error) = io::copy(&mut reader, &mut upload) else {
                 return upload.shutdown().and_then(|()| read_back(&target));

@@ -110,6 +110,9 @@ pub struct SharedCopy {
     pub name: String,
     /// The SHA-256 of the file, in hexadecimal.
     pub sha256: String,
+    /// In a bucket, the ETag that the copy had when it was last read back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etag: Option<String>,
 }
 
 impl BackupManifest {
