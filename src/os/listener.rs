@@ -1,7 +1,7 @@
 //! The sockets that a node listens on.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::net::{TcpListener, TcpSocket, ToSocketAddrs, lookup_host};
 
@@ -29,7 +29,16 @@ pub(crate) async fn listen(address: impl ToSocketAddrs) -> io::Result<TcpListene
 }
 
 fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = match if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() } {
+        // `[::]` means all addresses of both families, also on a kernel without IPv6.
+        Err(error)
+            if error.raw_os_error() == Some(libc::EAFNOSUPPORT)
+                && address.ip() == Ipv6Addr::UNSPECIFIED =>
+        {
+            return listen_at((Ipv4Addr::UNSPECIFIED, address.port()).into());
+        }
+        created => created?,
+    };
     // So that a restarted node can use its port again immediately.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;

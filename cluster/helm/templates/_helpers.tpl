@@ -15,7 +15,8 @@ namespace: {{ .Release.Namespace | quote }}
 labels:
   {{- include "tallykeep.selector" . | nindent 2 }}
   app.kubernetes.io/managed-by: {{ .Release.Service }}
-  helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+  {{- /* Flux appends `+DIGEST` to the version. A label has no `+`, and at most 63 characters. */}}
+  helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." }}
 {{- end }}
 
 {{/* The host names of the nodes, in the order of their ids, as a YAML list. */}}
@@ -63,7 +64,8 @@ labels:
 
   {{- /* The data has its own folder, because a restore needs an empty one, and a volume may have lost+found. */ -}}
   {{- $own := dict "cluster" .Values.cluster "nodes" $nodes "data" "/var/lib/tallykeep/data" -}}
-  {{- $own = merge $own (dict "http_listen" "0.0.0.0:7001" "peer_listen" "0.0.0.0:7101") -}}
+  {{- /* These addresses serve IPv4 too. */ -}}
+  {{- $own = merge $own (dict "http_listen" "[::]:7001" "peer_listen" "[::]:7101") -}}
   {{- if .Values.tls.caSecret -}}
     {{- $ca := dict "certificate" "/etc/tallykeep-tls/ca.crt" "key" "/etc/tallykeep-tls/ca.key" -}}
     {{- $_ := set $own "tls" (dict "ca" $ca) -}}

@@ -140,6 +140,23 @@ async fn node_serves_requests_even_if_it_is_not_permitted_to_set_thread_prioriti
     cluster.api().check(1, "u", 3, 600_000).await.assert_allowed(3, 2);
 }
 
+/// The Helm chart listens at `[::]` in every Kubernetes cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_listens_at_all_ipv6_addresses_serves_ipv4_even_without_ipv6() {
+    let shim = Shim::compile("support/shims/no_ipv6.c");
+    let setup = Setup { nodes: 1, tls: true, tokens: true, ..Setup::default() };
+    let mut cluster = TestCluster::start_as(setup).await;
+    let (_, port) = cluster.api().url(1).rsplit_once(':').unwrap();
+    let address = format!("[::]:{port}");
+    let listen = ("TALLYKEEP__HTTP_LISTEN", address.as_ref());
+    for environment in [&[listen][..], &[listen, ("LD_PRELOAD", shim.path().as_os_str())]] {
+        cluster.kill(1);
+        cluster.restart_with(1, environment);
+        cluster.wait_ready().await;
+    }
+    cluster.api().check(1, "u", 3, 600_000).await.assert_allowed(3, 2);
+}
+
 /// `systemctl reload` sends SIGHUP to reload the certificates. A node without TLS must handle the
 /// signal too, because SIGHUP terminates a process by default.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -43,6 +45,20 @@ def test_chart_manifests_are_valid_and_meet_restricted_pod_security(
         release.apply_strictly(values | {"podSecurityContext": {"runAsUser": 0}})
     with pytest.raises(CommandError, match="unknown field"):
         release.apply_strictly(values | {"resources": {"limit": {}}})
+
+
+@pytest.mark.parametrize("suffix", ["0123456789ab", "0" * 46 + ".1"], ids=["digest", "long"])
+def test_chart_label_is_valid_with_the_version_that_flux_sets(tmp_path: Path, suffix: str) -> None:
+    run("helm", "package", CHART, f"--version=0.6.0+{suffix}", f"--destination={tmp_path}")
+    (package,) = tmp_path.iterdir()
+    text = run("helm", "template", package, "--values=-", stdin=json.dumps(REQUIRED).encode())
+    (label,) = set(re.findall(r"(?m)^ +helm.sh/chart: (.*)", text))
+    assert re.fullmatch(r"tallykeep-0\.6\.0_\w{1,47}", label)
+
+
+def test_pods_listen_at_ipv4_and_ipv6_addresses() -> None:
+    text = run("helm", "template", CHART, "--values=-", stdin=json.dumps(REQUIRED).encode())
+    assert re.findall(r'_listen = "(.*)"', text) == ["[::]:7001", "[::]:7101"]
 
 
 def test_chart_app_version_matches_the_binary() -> None:
