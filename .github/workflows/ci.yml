@@ -58,6 +58,9 @@ jobs:
           key: ${{ matrix.part }}
           # Pull requests read the caches of main. Caches of their own would evict those.
           save-if: ${{ github.ref == 'refs/heads/main' }}
+      - name: Allow the user namespaces in which chaos injects network faults
+        if: matrix.part == 'chaos'
+        run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --strict "$PART"
         env:
           PART: ${{ matrix.part }}

@@ -5,6 +5,7 @@ Run this tool through tools/chaos.sh, which builds tallykeep first."""
 import argparse
 import asyncio
 import dataclasses
+import os
 import random
 import shlex
 import shutil
@@ -163,6 +164,9 @@ async def _run(options, seed, machine_info, cluster, unavailable):
     }
     for name, reason in skipped.items():
         say(f"Skipped: {name}: {reason}")
+        # `.ci/run` lists the checks in this file, and fails on them with `--strict`.
+        with Path(os.environ.get("NOT_CHECKED", os.devnull)).open("a") as file:
+            print(f"NOT CHECKED: the fault {name}: {reason}", file=file)
     runnable = [name for name in chosen if name not in skipped]
     # Omit `--binary PATH --output PATH`, because tools/chaos.sh adds those four arguments itself.
     repeat_command = shlex.join(["tools/chaos.sh", "--seed", str(seed), *sys.argv[5:]])
