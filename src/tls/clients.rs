@@ -94,6 +94,12 @@ impl ClientTls {
         config.internal.is_some().then(|| config.names.clone())
     }
 
+    /// Returns true if the node has an external certificate that is not valid for `host`, a DNS name or an IP address.
+    pub fn external_certificate_lacks(&self, host: &str) -> bool {
+        let config = self.config();
+        config.internal.is_some() && !config.is_valid_for(host)
+    }
+
     /// Performs the TLS handshake with a client.
     ///
     /// # Errors
