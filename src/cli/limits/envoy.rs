@@ -71,7 +71,16 @@ impl EnvoyImport {
     /// # Errors
     /// If the file contains no rate limit configuration, or one that envoyproxy/ratelimit would reject.
     pub(crate) fn add_file(&mut self, text: &str) -> Result<(), String> {
-        let documents: Vec<Document> = serde_saphyr::from_multiple(text).map_err(|error| {
+        // The budget of nodes, which counts each use of an anchor, stops a file that expands exponentially.
+        let options = serde_saphyr::options! {
+            budget: serde_saphyr::budget! {
+                enforce_alias_anchor_ratio: false,
+                max_aliases: usize::MAX,
+                max_merge_keys: usize::MAX,
+            },
+        };
+        let documents = serde_saphyr::from_multiple_with_options::<Document>(text, options);
+        let documents = documents.map_err(|error| {
             reword_serde_error(&format!("not a configuration of envoyproxy/ratelimit: {error}"))
         })?;
         let mut has_any = false;
@@ -307,6 +316,27 @@ data:
 ---
 "#;
         assert_eq!(read(text).unwrap(), ["a/route/rule 5/1s", "a/more unlimited"]);
+    }
+
+    #[test]
+    fn envoy_import_accepts_any_number_of_aliases_but_no_exponential_file() {
+        let limit = "{ unit: minute, requests_per_unit: 600 }";
+        let import = |each: &str| {
+            let row = |n| format!("  - {{ key: customer, value: c{n}, rate_limit: {each} }}\n");
+            let rows = String::from_iter((1..1000).map(row));
+            read(&format!(
+                "domain: web\ndescriptors:\n  - {{ key: a, rate_limit: &pro {limit} }}\n{rows}"
+            ))
+        };
+        let written_out = import(limit).unwrap();
+        assert_eq!(written_out.len(), 1000);
+        assert_eq!(import("*pro").unwrap(), written_out);
+        assert_eq!(import("{ <<: *pro }").unwrap(), written_out);
+
+        let mut text = "domain: web\nname:\n  - &a0 [x, x]\n".to_owned();
+        text.extend((0..40).map(|n| format!("  - &a{} [*a{n}, *a{n}]\n", n + 1)));
+        let error = read(&text).unwrap_err();
+        assert!(error.contains("budget"), "{error}");
     }
 
     #[test]
