@@ -327,7 +327,12 @@ impl Settings {
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
         let http_listen = Some(self.http_address().to_owned());
         let peer_listen = Some(self.peer_address().to_owned());
-        toml::to_string(&Self { http_listen, peer_listen, ..self.clone() })
+        toml::to_string(&Self {
+            http_listen,
+            peer_listen,
+            backups: self.resolve_backups(),
+            ..self.clone()
+        })
     }
 
     /// Allows other machines to connect without TLS or tokens, if `insecure`.

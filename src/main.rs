@@ -317,6 +317,9 @@ fn report_failure(error: &dyn std::fmt::Display) -> ExitCode {
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
+    use std::path::Path;
+
+    use regex_lite::Regex;
 
     use super::*;
 
@@ -367,6 +370,48 @@ mod tests {
                 }
             }
         }
+    }
+
+    /// Returns the text of the messages in the Rust files below `path`, without comments and tests.
+    fn read_messages(path: &Path) -> String {
+        // The API's description, and the summary of an import, name commands without their values.
+        if ["tests", "tests.rs", "openapi", "import/summary.rs"]
+            .iter()
+            .any(|end| path.ends_with(end))
+        {
+            return String::new();
+        }
+        if let Ok(entries) = std::fs::read_dir(path) {
+            return entries.map(|entry| read_messages(&entry.unwrap().path())).collect();
+        }
+        let is_rust = path.extension().is_some_and(|extension| extension == "rs");
+        let text = if is_rust { std::fs::read_to_string(path).unwrap() } else { String::new() };
+        let code = text.lines().map(str::trim).take_while(|line| *line != "mod tests {");
+        code.filter(|line| !line.starts_with("//"))
+            .map(|line| line.trim_end_matches('\\'))
+            .collect()
+    }
+
+    #[test]
+    fn commands_that_messages_suggest_have_all_required_arguments() {
+        let messages = read_messages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+        // After "for" or "by", a message only names a command.
+        let command = Regex::new("(for |by )?`(tallykeep [^`]*)`").unwrap();
+        let value = Regex::new(r"\{\w*\}").unwrap();
+        let suggested = command.captures_iter(&messages).filter(|found| found.get(1).is_none());
+        let suggested = Vec::from_iter(suggested.map(|found| {
+            value
+                .replace_all(&found[2], "1")
+                .replace("DURATION", "90d")
+                .replace("DATE", "2026-11-01")
+        }));
+        assert!(suggested.len() > 20, "{suggested:?}");
+        let is_wrong = |line: &&String| {
+            let parsed =
+                build_parser().try_get_matches_from(line.replace("COMMAND", "check").split(' '));
+            parsed.is_err_and(|error| error.kind() != clap::error::ErrorKind::DisplayHelp)
+        };
+        assert_eq!(Vec::from_iter(suggested.iter().filter(is_wrong)), [""; 0]);
     }
 
     #[test]

@@ -61,7 +61,7 @@ async function ask(problem) {
     { onsubmit: (event) => replace(event, input.value.trim()) },
     field("API token", input),
     h("p", { class: "note" }, 'The token is stored until you close this tab. Viewing requires the scope "read".'),
-    h("p", { class: "note" }, 'An administrator can create a token with "tallykeep tokens create".'),
+    h("p", { class: "note" }, 'An administrator can create a token with "tallykeep tokens create NAME --scope read".'),
     actions(
       h("button", { type: "submit", class: "main" }, "Use this token"),
       current() && button("Remove the token", (event) => replace(event, undefined)),

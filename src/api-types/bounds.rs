@@ -17,6 +17,8 @@ pub const JOIN_TOKEN_TTL_MS_MAX: u64 = 7 * 24 * JOIN_TOKEN_TTL_MS_DEFAULT;
 pub const JOIN_SECRET_BYTES_MIN: usize = 32;
 /// Maximum rate limit of an API token, in requests per second.
 pub const TOKEN_REQUESTS_PER_SECOND_MAX: u32 = 1_000_000;
+/// Maximum number of policies in a cluster.
+pub const POLICIES_MAX: u64 = 1000;
 /// Size of the chunks in which a backup is read and written.
 pub const BACKUP_CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum size of a backup's manifest, `backup.json`.

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use tallykeep_client::ErrorKind;
 
 use super::exit;
-use super::terminal::sanitize;
+use super::terminal::{sanitize, shell_quote};
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +72,7 @@ impl Error {
                 }
                 message.push_str(
                     "\nSet the nodes with --endpoint or TALLYKEEP_ENDPOINT. `tallykeep status` shows their \
-                     state, and `tallykeep serve` starts one.",
+                     state, and `tallykeep dev` starts one for development.",
                 );
                 Self::Cluster(message)
             }
@@ -90,7 +90,8 @@ impl From<tallykeep_client::Error> for Error {
         let what = match error.idempotency_key() {
             Some(key) if error.may_be_applied() => &format!(
                 "no node responded in time, and the request may have been applied: retry with \
-                 --idempotency-key {key} so that it counts only once"
+                 --idempotency-key {} so that it counts only once",
+                shell_quote(key)
             ),
             Some(_) => "no node accepted the request in time; nothing was changed",
             None if error.status().is_some() => "no node could serve the request",

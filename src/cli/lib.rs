@@ -32,7 +32,7 @@ pub use csv_options::{CsvEscape, CsvOptions};
 pub use error::{Error, read_file, write_error};
 pub use nodes::{Endpoints, LocalNode};
 pub use terminal::{
-    check_output, print_summary, progress_bar, sanitize, shell_quote, write_stderr, write_stdout,
+    check_output, print_summary, progress_bar, sanitize, write_stderr, write_stdout,
 };
 pub use time::parse_duration;
 

@@ -6,7 +6,7 @@
 
 use std::fmt::{Arguments, Display};
 use std::fs::File;
-use std::io::{self, ErrorKind, IsTerminal, Read, Write as _};
+use std::io::{self, ErrorKind, IsTerminal, Read, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -16,6 +16,8 @@ use serde::Serialize;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use tallykeep_client::Response;
+pub(super) use tallykeep_primitives::shell::shell_quote;
+use tallykeep_primitives::terminal::escape_hidden;
 pub use tallykeep_primitives::terminal::sanitize;
 
 use super::Error;
@@ -63,18 +65,6 @@ pub(super) fn truncate(text: &str, width: usize) -> String {
         shown.push(character);
     }
     shown + "…"
-}
-
-/// Quotes `text` as a single shell word, if necessary. The result cannot control a terminal.
-pub fn shell_quote(text: &str) -> String {
-    if text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:".contains(&byte)) {
-        text.to_owned()
-    } else if sanitize(text) == text {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    } else {
-        let escapes: Vec<_> = text.bytes().map(|byte| format!(r"\{byte:03o}")).collect();
-        format!(r#""$(printf '{}')""#, escapes.concat())
-    }
 }
 
 /// Formats a value as a table cell, or a dash if there is none.
@@ -138,12 +128,44 @@ pub(super) fn format_fields(
     Table::default().format_rows(fields.into_iter().map(|(name, value)| [name.into(), value]))
 }
 
+/// A terminal, on which hidden characters are escaped with [`escape_hidden`].
+struct Terminal<W> {
+    screen: W,
+    /// The start of a character or of a line end that the next write completes.
+    pending: Vec<u8>,
+}
+
+impl<W: Write> Write for Terminal<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.pending.extend(bytes);
+        let complete = match str::from_utf8(&self.pending) {
+            Err(error) if error.error_len().is_none() => error.valid_up_to(),
+            _ => self.pending.len() - usize::from(self.pending.ends_with(b"\r")),
+        };
+        let text = escape_hidden(&String::from_utf8_lossy(&self.pending[..complete]));
+        self.pending.drain(..complete);
+        self.screen.write_all(text.as_bytes()).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.screen.flush()
+    }
+}
+
+/// Returns standard output. A file or a pipe gets the exact bytes, but a terminal gets no hidden characters.
+pub(super) fn open_stdout() -> Box<dyn Write + Send> {
+    match io::stdout().is_terminal() {
+        true => Box::new(Terminal { screen: io::stdout(), pending: Vec::new() }),
+        false => Box::new(io::stdout()),
+    }
+}
+
 /// Writes to standard output. Returns false if the reader has closed the pipe, as `| head` does.
 ///
 /// # Errors
 /// If the write fails for any other reason.
 pub(super) fn print(bytes: &[u8]) -> Result<bool, Error> {
-    let mut output = io::stdout().lock();
+    let mut output = open_stdout();
     match output.write_all(bytes).and_then(|()| output.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
@@ -267,6 +289,13 @@ pub(super) fn ask_confirmation() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_terminal_gets_the_same_text_wherever_it_is_split() {
+        let mut terminal = Terminal { screen: Vec::new(), pending: Vec::new() };
+        "日\u{202e}\r\n".bytes().for_each(|byte| terminal.write_all(&[byte]).unwrap());
+        assert_eq!(String::from_utf8(terminal.screen).unwrap(), "日\\u202e\n");
+    }
 
     #[test]
     fn text_is_truncated_by_display_width() {

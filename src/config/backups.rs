@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_inline_default::serde_inline_default;
 use serde_json::json;
+use url::Url;
 
 use tallykeep_backup_scheduler::{Backups, Schedule};
 use tallykeep_primitives::duration::HOUR_MS;
@@ -23,8 +24,9 @@ pub const RECOVERY_KEY: &str = "ledger.recovery_key";
 #[serde(deny_unknown_fields)]
 pub struct BackupSettings {
     /// Where backups are stored: `file:///directory` or `s3://bucket/prefix`, with the same credentials as
-    /// `archive.url`. A directory can be on each node's own disk, or shared. It must not be inside `data`.
-    pub url: String,
+    /// `archive.url`. A directory can be on each node's own disk, or shared. It must not be inside `data`. By default,
+    /// it is the directory `backups` beside this node's `data`.
+    pub url: Option<String>,
     /// The time between two backups.
     #[serde_inline_default(Millis(6 * HOUR_MS))]
     #[schemars(range(min = 1000, max = 30 * 24 * HOUR_MS))]
@@ -37,15 +39,29 @@ pub struct BackupSettings {
 }
 
 impl Settings {
+    /// Returns `[backups]` with this node's default location filled in. The settings themselves lack it, so that
+    /// joining machines do not inherit it.
+    pub(super) fn resolve_backups(&self) -> Option<BackupSettings> {
+        let beside_data = || {
+            let dir = absolute(&self.data).ok()?.with_file_name("backups");
+            Url::from_file_path(dir).ok().map(String::from)
+        };
+        let backups = self.backups.clone()?;
+        Some(BackupSettings { url: backups.url.or_else(beside_data), ..backups })
+    }
+
     /// Builds the backup scheduler, if backups are configured. Does not access the backup location.
     ///
     /// # Errors
     /// If the URL is invalid, or points inside the data directory.
     pub fn backup_scheduler(&self) -> Result<Option<Backups>, String> {
-        let Some(BackupSettings { url, interval, keep }) = &self.backups else { return Ok(None) };
-        let schedule = Schedule { interval_ms: interval.0, keep: *keep };
+        let Some(BackupSettings { url, interval, keep }) = self.resolve_backups() else {
+            return Ok(None);
+        };
+        let url = url.ok_or("`data` has no absolute path, so `url` is required")?;
+        let schedule = Schedule { interval_ms: interval.0, keep };
         let backups =
-            Backups::new(url, schedule, self.data.clone(), self.storage.disk_reserve_bytes)?;
+            Backups::new(&url, schedule, self.data.clone(), self.storage.disk_reserve_bytes)?;
         let is_in_data = |path: &Path| absolute(&self.data).is_ok_and(|it| path.starts_with(it));
         ensure(!backups.dir().is_some_and(is_in_data), || {
             "the directory must not be inside the data directory, which repairs and restores empty"
@@ -64,7 +80,7 @@ impl Settings {
         let all = [
             ("auth.operator_sha256", json!(operators)),
             ("auth.record_reads", json!(auth.is_some_and(|auth| auth.record_reads))),
-            ("backups", json!(self.backups)),
+            ("backups", json!(self.resolve_backups())),
             ("bindings", json!(self.load_bindings().ok().map(|all| all.unique_keys()))),
             ("ledger.interval", json!(ledger.interval)),
             (RECOVERY_KEY, json!(ledger.recovery_key)),

@@ -43,11 +43,15 @@ impl Settings {
         }
         // The optional tables are present, because their settings have defaults too.
         let defaults = "cluster = ''\nid = 0\ndata = ''\nnodes = []\n\
-            tls.ca = { certificate = '', key = '' }\nauth.operator_sha256 = []\nbackups.url = ''";
+            tls.ca = { certificate = '', key = '' }\nauth.operator_sha256 = []\nbackups = {}";
         let defaults: Self = toml::from_str(defaults).expect("it has the required settings");
         let mut table = Table::try_from(shared)?;
         table.retain(|name, _| !LOCAL_SETTINGS.contains(&name));
         remove_defaults(&mut table, &Table::try_from(defaults)?);
+        // Even an empty table turns backups on.
+        if self.backups.is_some() {
+            table.entry("backups").or_insert(Table::new().into());
+        }
         Ok(SharedFiles { settings: toml::to_string(&table)?, paths })
     }
 }

@@ -7,6 +7,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+use tallykeep_primitives::shell::shell_quote;
+
 pub(crate) mod cgroup;
 pub mod descriptors;
 pub(crate) mod listener;
@@ -45,10 +47,12 @@ pub fn check_owner(data: &Path) -> io::Result<()> {
     // A Kubernetes volume belongs to root, while the node runs as another user. Only the data files reveal that user.
     let owner = owner(&data.join("log")).or_else(|| if user == 0 { owner(data) } else { None });
     let Some(owner) = owner.filter(|owner| *owner != user) else { return Ok(()) };
+    let words = std::env::args_os().map(|word| shell_quote(&word.to_string_lossy()));
     let message = format!(
         "{} is owned by user {owner}, so the node could not read files written by user {user}: run this \
-         command as the owner, for example with `runuser -u tallykeep -- tallykeep …`",
-        data.display()
+         command as the owner, as in `runuser -u \"$(id -nu {owner})\" -- {}`",
+        data.display(),
+        Vec::from_iter(words).join(" ")
     );
     Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
 }

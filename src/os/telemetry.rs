@@ -1,8 +1,10 @@
 //! The program's log: lines on standard error.
 
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal, Write};
 
 use tracing_subscriber::EnvFilter;
+
+use tallykeep_primitives::terminal::escape_hidden;
 
 /// The environment variable for the log filter, as `tracing_subscriber::EnvFilter` parses it.
 const FILTER_VARIABLE: &str = "TALLYKEEP_LOG";
@@ -21,6 +23,23 @@ pub enum LogFormat {
     Json,
 }
 
+/// Standard error, with hidden characters escaped, because lines quote names that clients have chosen. Each write is a
+/// whole line.
+struct EscapedStderr;
+
+impl Write for EscapedStderr {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        // The log's own colours begin with ESC.
+        let parts =
+            Vec::from_iter(String::from_utf8_lossy(line).split('\u{1b}').map(escape_hidden));
+        io::stderr().write_all(parts.join("\u{1b}").as_bytes()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
+
 /// Starts logging. Parts of the filter variable that cannot be parsed are ignored with a warning.
 pub fn init(format: LogFormat) {
     let directives = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| FILTER_DEFAULT.to_owned());
@@ -33,7 +52,7 @@ pub fn init(format: LogFormat) {
         .with_ansi(std::io::stderr().is_terminal())
         // Otherwise a failed write is reported with `eprintln!`, which panics if standard error is a closed pipe.
         .log_internal_errors(false)
-        .with_writer(std::io::stderr);
+        .with_writer(|| EscapedStderr);
     match format {
         LogFormat::Text => lines.init(),
         LogFormat::Json => lines.json().init(),

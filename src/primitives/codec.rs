@@ -197,7 +197,7 @@ pub fn check_data_format(label: &str, found: u32) -> io::Result<()> {
         Ordering::Greater => "upgrade this node",
         Ordering::Less => {
             "it was written by an earlier build, and was left unchanged. To keep its audit log, run \
-             `tallykeep export` with the old program, then `tallykeep import` into a new cluster"
+             `tallykeep export entries.ndjson` with the old program, then `tallykeep import entries.ndjson` in a new cluster"
         }
     };
     let message = format!(

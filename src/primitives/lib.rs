@@ -21,6 +21,7 @@ pub mod limit;
 mod named_enum;
 pub mod present;
 pub mod scopes;
+pub mod shell;
 pub mod spreadsheet;
 pub mod terminal;
 pub mod terms;

@@ -27,6 +27,22 @@ pub fn sanitize(text: &str) -> Cow<'_, str> {
     Cow::Owned(plain)
 }
 
+/// Like [`sanitize`], for whole lines of JSON, CSV or a log. Keeps line ends and tabs, and uses JSON's escapes, so
+/// that JSON keeps its meaning.
+pub fn escape_hidden(text: &str) -> String {
+    let mut plain = String::with_capacity(text.len());
+    for character in text.replace("\r\n", "\n").chars() {
+        if is_unprintable(character) && !matches!(character, '\n' | '\t') {
+            for unit in character.encode_utf16(&mut [0; 2]) {
+                write!(plain, "\\u{unit:04x}").expect("writing to a String cannot fail");
+            }
+        } else {
+            plain.push(character);
+        }
+    }
+    plain
+}
+
 /// Returns true for characters in the Unicode categories Cc, Zl and Zp, and for those in Cf that are invisible or
 /// change the text direction.
 fn is_unprintable(character: char) -> bool {
@@ -40,6 +56,15 @@ fn is_unprintable(character: char) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn escaped_json_keeps_its_meaning() {
+        let text = "é\u{7f}\u{9b}\u{202e}\u{e0041}\\\n";
+        let escaped = escape_hidden(&serde_json::to_string(text).unwrap());
+        assert_eq!(escaped, r#""é\u007f\u009b\u202e\udb40\udc41\\\n""#);
+        assert_eq!(serde_json::from_str::<String>(&escaped).unwrap(), text);
+        assert_eq!(escape_hidden("a\rb\tc\r\n"), "a\\u000db\tc\n");
+    }
 
     #[test]
     fn sanitize_escapes_terminal_control_characters() {

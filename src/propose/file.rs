@@ -198,7 +198,7 @@ pub(super) async fn sync_settings(proposer: Proposer) {
             continue;
         }
         let outvoted = outvoted.filter(|why| why != NOT_AGREED);
-        let advised = |one| format!("{one}: edit the file, or use `tallykeep settings set`");
+        let advised = |one| format!("{one}: edit the file, or see `tallykeep settings set --help`");
         let differences = file.setting_mismatches(&record).into_iter().map(advised);
         let differences: Vec<_> =
             differences.chain(file.binding_warnings(&record)).chain(outvoted).collect();

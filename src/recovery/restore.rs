@@ -13,6 +13,7 @@ use tallykeep_backup_scheduler::{BackupFile, find, with_context};
 use tallykeep_cli::{errln, outln, transfer_progress_bar};
 use tallykeep_machine::{SettingsRecord, check_version};
 use tallykeep_primitives::duration::format_ms;
+use tallykeep_primitives::shell::{format_command, shell_quote};
 use tallykeep_primitives::terminal::sanitize;
 use tallykeep_primitives::time;
 use tallykeep_raft::{Stores, initialize_restored};
@@ -28,8 +29,8 @@ use crate::server::{configured_members, open_stores_unchecked};
 
 const SUCCESSOR_NOTICE: &str = "Every change after this backup is undone. Before clients return, repeat the later \
     revocations of tokens, the grants, revocations and refunds of credits, and the changes to legal holds and settings. \
-    Run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger, because redacted texts \
-    are back. See docs/operations/disasters.md#recover-lost-changes.";
+    Run `tallykeep redact --from-ledger FILE --reason restore` with the newest copy of the old cluster's /ledger, because \
+    redacted texts are back. See docs/operations/disasters.md#recover-lost-changes.";
 const DRILL_NOTICE: &str = "This is a drill. Give it no archive, scheduled backups or witnesses, even if `tallykeep \
     status` asks for them. Check its data, and then erase it. See docs/operations/backup.md#drill.";
 const OUTDATED_NOTICE: &str = "If it comes from an outdated recovery file or configuration, a secret that you had \
@@ -103,10 +104,13 @@ pub async fn verify_backups(
 pub(crate) async fn choose_backup(source: &Path) -> io::Result<BackupFile> {
     let all = find(source).await?;
     let [series] = &all[..] else {
-        let mut message = "there are backups of several incarnations, which `tallykeep restore --check` describes. \
-            Repeat the command with one of these, the newest of each:"
-            .to_owned();
+        let command = format_command("restore --check", &[], &[&source.to_string_lossy()]);
+        let mut message = format!(
+            "there are backups of several incarnations, which `{command}` describes. Repeat the command with one of \
+             these, the newest of each:"
+        );
         for (file, time_ms) in all.iter().map(|series| &series[0]) {
+            let file = shell_quote(&file.to_string());
             message += &format!("\n  {}  {file}", time::format_millis(*time_ms));
         }
         return Err(io::Error::new(ErrorKind::InvalidInput, message));
@@ -143,7 +147,7 @@ pub async fn run(
     let check = check.map_err(io::Error::other)?;
     let file = choose_backup(source).await?;
     os::check_owner(&settings.data)?;
-    restore(&settings, &file, purpose, any_cluster, check).await?;
+    restore(&settings, &file, purpose, any_cluster, check, false).await?;
     let ids: Vec<String> = configured_members(&settings).keys().map(u64::to_string).collect();
     outln!(
         "The nodes of the new cluster are {}. None of them takes part before all have been restored from \
@@ -155,12 +159,14 @@ pub async fn run(
 }
 
 /// Restores `file` into the data directory, and prints what was restored and which settings have changed.
+/// `has_new_keys` is true if the secrets in `settings` were just generated, and so cannot be outdated.
 pub(crate) async fn restore(
     settings: &Settings,
     file: &BackupFile,
     purpose: Purpose,
     any_cluster: bool,
     check: SignatureCheck,
+    has_new_keys: bool,
 ) -> io::Result<()> {
     let reader = open_backup(file).await?;
     let contents = reader.manifest().clone();
@@ -205,10 +211,16 @@ pub(crate) async fn restore(
             let [old, new] =
                 [old, &new].map(|it| if it.is_null() { "none".into() } else { it.to_string() });
             print_field("changed", format!("{name}: from {old} to {new}"));
-            if let Some((_, secret)) = SECRETS.iter().find(|it| it.0 == name) {
-                outln!(
+            match SECRETS.iter().find(|it| it.0 == name) {
+                Some((_, secret)) if !has_new_keys => outln!(
                     "Warning: this is not the {secret} that the backup records. {OUTDATED_NOTICE}"
-                );
+                ),
+                Some((_, secret)) if purpose.successor => {
+                    outln!(
+                        "This is not the {secret} that the backup records, so give the new one to its users."
+                    );
+                }
+                _ => {}
             }
         }
     }

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use tallykeep_cli::{
-    ClusterLogs, CsvOptions, Endpoints, Error, errln, exit, out, outln, shell_quote, write_error,
+    ClusterLogs, CsvOptions, Endpoints, Error, errln, exit, out, outln, write_error,
 };
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, entry_id, parse_day, utc_day};
+use tallykeep_primitives::shell::format_command;
 use tallykeep_primitives::time::format_millis;
 use tallykeep_raft::Salvage;
 use tallykeep_storage::{Quarantine, SalvageReader, SalvagedState};
@@ -199,20 +200,18 @@ fn print_load_command(
         outln!("  keep this file: only the nodes write to this log");
         return;
     }
-    let path = shell_quote(&path);
     // `import` supports only the binding of `/log`.
     if fits_day && !routes.is_empty() {
-        let flag = if file.has_expired { " --keep-expired" } else { "" };
-        outln!("  tallykeep import {path}{flag}");
+        let command = if file.has_expired { "import --keep-expired" } else { "import" };
+        outln!("  {}", format_command(command, &[], &[&path]));
         return;
     }
-    let object = match object.name.as_deref().filter(|name| !name.contains(char::is_control)) {
-        Some(name) => format!("--object={}", shell_quote(name)),
-        None => format!("--object-id={}", namespace.format_id(object.id)),
-    };
-    let binding = shell_quote(binding);
-    let key = shell_quote(&format!("{}.{}", file.first_id, file.entries));
-    outln!("  tallykeep log --batch {path} --binding={binding} {object} --idempotency-key={key}");
+    let id = namespace.format_id(object.id);
+    let name = object.name.as_deref().filter(|name| !name.contains(char::is_control));
+    let object = name.map_or(("object-id", &*id), |name| ("object", name));
+    let key = format!("{}.{}", file.first_id, file.entries);
+    let options = [("batch", &*path), ("binding", binding), object, ("idempotency-key", &key)];
+    outln!("  {}", format_command("log", &options, &[]));
 }
 
 /// Returns the `entries` (timestamp and JSON) that are missing from the cluster's copy of the log `object`.

@@ -5,15 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use toml::toml;
-use url::Url;
-
 use tallykeep_api_types::NewJoinToken;
 use tallykeep_api_types::cluster::backup::BackupManifest;
 use tallykeep_archive::Location;
 use tallykeep_cli::cluster::recovery_file::RecoveryFile;
 use tallykeep_cli::cluster::site_loss::SiteLoss;
 use tallykeep_cli::{Error, errln, out, outln, read_file};
+use tallykeep_primitives::shell::{format_command, shell_quote};
 use tallykeep_primitives::terminal::sanitize;
 use tallykeep_raft::bounds::NODES_MAX;
 use tallykeep_storage::LogStorage;
@@ -63,7 +61,7 @@ pub struct Init {
     nodes: u64,
     /// Where all nodes keep their scheduled backups: `file:///directory` or `s3://bucket/prefix`.
     ///
-    /// By default, it is the directory `backups` beside this node's data, and the same path on each other machine.
+    /// By default, each node uses the directory `backups` beside its own data.
     #[arg(long, value_name = "URL", value_parser = |url: &str| Location::parse(url).map(|_| url.to_owned()))]
     #[arg(conflicts_with = "drill")]
     backups: Option<String>,
@@ -122,11 +120,9 @@ impl Init {
 
     /// Adds the settings that the options specify to those of the recovery file, and omits those that a drill must not
     /// have.
-    fn apply_to(&self, recovery: &mut RecoveryFile, machine: &Machine) -> Result<(), Error> {
+    fn apply_to(&self, recovery: &mut RecoveryFile) -> Result<(), Error> {
         let RecoveryFile { settings, files, .. } = recovery;
-        let local = Url::from_file_path(machine.home_dir().join("backups")).map(String::from);
-        let local = local.unwrap_or_default();
-        let backups = settings.entry("backups").or_insert(toml! { url = local }.into());
+        let backups = settings.entry("backups").or_insert(toml::Table::new().into());
         if let Some((backups, url)) = backups.as_table_mut().zip(self.backups.clone()) {
             backups.insert("url".to_owned(), url.into());
         }
@@ -237,10 +233,11 @@ pub async fn init(args: Init) -> Result<ExitCode, Error> {
         return Ok(ExitCode::SUCCESS);
     }
     if args.restores_keys() {
+        let option = ("recovery-file", &*recovery_path.to_string_lossy());
         outln!(
-            "When all machines have joined, run `tallykeep members endorse --recovery-file {}`, so that auditors can \
-             keep their trust policy. Then remove that file from this machine.\n",
-            recovery_path.display()
+            "When all machines have joined, run `{}`, so that auditors can keep their trust policy. Then remove that \
+             file from this machine.\n",
+            format_command("members endorse", &[option], &[])
         );
     } else {
         outln!("{}\n", storage_notice(&recovery_path));
@@ -256,10 +253,10 @@ fn describe_variables(machine: &Machine, settings: &Settings) -> Option<String> 
     (machine.config != Path::new(super::CONFIG)).then(|| {
         format!(
             "To send commands to this node, first run:\n\n  \
-             export TALLYKEEP_ENDPOINT=https://{} TALLYKEEP_CA={} TALLYKEEP_TOKEN_FILE={}",
-            settings.own_node().http,
-            machine.file_path(CA_CERTIFICATE).display(),
-            machine.file_path(OPERATOR_TOKEN).display()
+             export TALLYKEEP_ENDPOINT={} TALLYKEEP_CA={} TALLYKEEP_TOKEN_FILE={}",
+            shell_quote(&format!("https://{}", settings.own_node().http)),
+            shell_quote(&machine.file_path(CA_CERTIFICATE).to_string_lossy()),
+            shell_quote(&machine.file_path(OPERATOR_TOKEN).to_string_lossy())
         )
     })
 }
@@ -302,7 +299,7 @@ async fn prepare_node(
         let path = recovery_path.display();
         return Err(Error::Setting(format!("{path} does not belong to the cluster {cluster}")));
     }
-    args.apply_to(&mut recovery, machine)?;
+    args.apply_to(&mut recovery)?;
     machine.create_marker()?;
     // Not earlier: the node's user must be able to enter the configuration's directory.
     crate::os::make_new_files_private();
@@ -323,7 +320,7 @@ async fn prepare_node(
             };
             // The CA in the settings is either that of the recovery file, or one that was just made.
             let check = SignatureCheck::load(&options, None, args.purpose.drill)?;
-            restore::restore(&settings, &file, args.purpose, false, check)
+            restore::restore(&settings, &file, args.purpose, false, check, args.new_keys)
                 .await
                 .map_err(setting_error)?;
         }
@@ -351,7 +348,9 @@ fn read_recovery_file(
         (Some(file), false) if is_from_interrupted_init(&file) => return Ok(Some(file)),
         (Some(file), true) if has_secrets(&file) => return Ok(Some(file)),
         (Some(_), false) => "already exists: move it away, or give another --recovery-file",
-        (Some(_), true) => "lacks the CA's key or the operator's token: use `tallykeep restore`",
+        (Some(_), true) => {
+            "lacks the CA's key or the operator's token: see `tallykeep restore --help`"
+        }
         (None, true) => {
             "does not exist: give the cluster's recovery file with --recovery-file. If it is lost, give --new-keys: \
              applications then need the new CA, and auditors a new trust policy"

@@ -115,6 +115,9 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     machine.finish()?;
     let role = if args.standby { ", as a standby" } else { "" };
     out!("This machine is node {id} of the cluster {}{role}.\n\n{table}", settings.cluster);
+    if let Ok(Some(backups)) = settings.backup_scheduler() {
+        errln!("Its backups go to {}.", backups.status_report().url);
+    }
     Ok(ExitCode::SUCCESS)
 }
 

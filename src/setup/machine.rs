@@ -76,8 +76,8 @@ impl Machine {
             return Ok(());
         }
         Err(Error::Setting(format!(
-            "this machine has the CA of a cluster, in {}: move that directory away first. If that cluster still runs, use \
-             `tallykeep join`, because `init` starts another one",
+            "this machine has the CA of a cluster, in {}: move that directory away first. If that cluster still runs, join \
+             it with the command that `tallykeep members join-token` prints there, because `init` starts another one",
             key.display()
         )))
     }

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
+use tallykeep_cli::cluster::join::HOST_PLACEHOLDER;
 use tallykeep_cli::{Error, LocalNode, errln, write_error};
 use tallykeep_tls::check_host;
 
@@ -36,6 +37,8 @@ pub struct Options {
     /// By default, it is the address from which this machine reaches the cluster, or that of its default route.
     /// Behind NAT or in a container, specify the external address.
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    // A script may append its own to a printed command.
+    #[arg(overrides_with = "address")]
     address: Option<String>,
     /// The port for clients.
     #[arg(long, value_name = "PORT", default_value_t = 7001, value_parser = port_parser())]
@@ -48,7 +51,8 @@ pub struct Options {
     /// The configuration file to write. The CA and the operator's token are written beside it.
     #[arg(long, value_name = "FILE", default_value = CONFIG)]
     config: PathBuf,
-    /// The node's data directory. The node runs as the owner of its parent directory.
+    /// The node's data directory. The node runs as the owner of its parent directory, and by default keeps its
+    /// backups there.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tallykeep/data")]
     data: PathBuf,
 }
@@ -85,6 +89,11 @@ impl Options {
             Error::Setting(format!("cannot find this machine's address ({error}): give --address"))
         };
         let host = match &self.address {
+            Some(host) if host == HOST_PLACEHOLDER => {
+                return Err(Error::Setting(format!(
+                    "replace {HOST_PLACEHOLDER} with the name at which clients and other nodes reach this machine"
+                )));
+            }
             Some(host) => host.clone(),
             None => source_address(destination).map_err(unknown)?.to_string(),
         };

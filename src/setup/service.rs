@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use tallykeep_cli::cluster::join::SetupClient;
 use tallykeep_cli::{Error, errln};
+use tallykeep_primitives::shell::format_command;
 
 use super::machine::{Machine, check_ports_free};
 use super::{CONFIG, local_address, write_error};
@@ -98,9 +99,9 @@ fn spawn_node(machine: &Machine, log: &Path) -> Result<(), Error> {
     let pid = command.spawn().map_err(write_error(&program))?.id();
     errln!(
         "There is no systemd unit for this node, so it runs in the background, as process {pid}. It logs to {}.\n\
-         To start it after a crash or a reboot, have your service manager run: tallykeep serve --config {}",
+         To start it after a crash or a reboot, have your service manager run: {}",
         log.display(),
-        machine.config.display()
+        format_command("serve", &[("config", &machine.config.to_string_lossy())], &[])
     );
     Ok(())
 }

@@ -90,7 +90,7 @@ impl Authority {
         let name = common_name.filter(|name| is_ca && name.starts_with(NAME));
         let (Some(name), Some(cluster)) = (name, organization) else {
             return Err(invalid(
-                "is not a CA created by `tallykeep init` or `tallykeep certs init`",
+                "is not a CA created by `tallykeep init` or by `tallykeep certs init`",
             ));
         };
         if not_after_ms <= now_ms {

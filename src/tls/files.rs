@@ -11,6 +11,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::{Error as PemError, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use tallykeep_primitives::shell::shell_quote;
 use tallykeep_runtime::clock::{Clock, SystemClock};
 
 use super::authority::Authority;
@@ -118,7 +119,11 @@ impl Files {
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
             // PKCS #8 has this word in its label, and the older format of OpenSSL in a header.
             match String::from_utf8_lossy(key).contains("ENCRYPTED") {
-                true => Error::new(&self.key, "has a passphrase: remove it with `openssl pkey`"),
+                true => {
+                    let path = shell_quote(&self.key.to_string_lossy());
+                    let command = format!("openssl pkey -in {path} -out decrypted.key");
+                    Error::new(&self.key, format!("has a passphrase: remove it with `{command}`"))
+                }
                 false => Error::new(&self.key, describe_pem_error(&error, "private key")),
             }
         })?;

@@ -4,6 +4,7 @@ mod closed_output;
 mod limits;
 mod logs;
 mod stubs;
+mod terminal;
 
 use std::ffi::OsStr;
 use std::fs;

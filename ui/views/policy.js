@@ -50,7 +50,7 @@ function termsList(binding, type, signal) {
 }
 
 function plansTable(plans) {
-  if (plans.length === 0) return emptyBox('This policy has no plans. To create one, run "tallykeep plans put".');
+  if (plans.length === 0) return emptyBox('This policy has no plans. To create one, see "tallykeep plans put --help".');
   return staticTable("Plans", plans, [
     { title: "Plan", cell: ({ name }) => safeText(name) },
     { title: "Changes to the limits", cell: (plan) => safeLines(describePlan(plan)) },

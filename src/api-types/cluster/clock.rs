@@ -53,8 +53,8 @@ impl Clock {
     /// Returns a warning if usage statements and the deletion of expired data wait until an operator confirms a clock jump.
     pub fn deletion_warning(&self) -> Option<&'static str> {
         (self.unconfirmed_ms > 0).then_some(
-            "usage statements and deletion are delayed because the cluster's clock jumped forward: run \
-             `tallykeep clock confirm` if the time is right",
+            "usage statements and deletion are delayed because the cluster's clock jumped forward: if the time \
+             that `tallykeep clock show` prints is right by an independent clock, run `tallykeep clock confirm now`",
         )
     }
 }

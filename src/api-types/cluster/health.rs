@@ -78,7 +78,7 @@ finding_kinds! {
     DataQuarantined = "data_quarantined", Warning, "check the disk, then salvage and remove each copy";
     AuditDiffers = "audit_differs", Critical, "this node's log names the audit log and the node";
     SigningKeysMissing = "signing_keys_missing", Warning, "start all voters";
-    KeysNotEndorsed = "keys_not_endorsed", Warning, "once all machines have joined, run `tallykeep members endorse`";
+    KeysNotEndorsed = "keys_not_endorsed", Warning, "once all machines have joined, run `tallykeep members endorse --recovery-file recovery.toml`";
     RecoveryFileOnNode = "recovery_file_on_node", Warning, "move it off the cluster's machines, and keep it secret";
     FileUnreadable = "file_unreadable", Warning, "put the file there with the group of the node's user and the mode 0640";
     ErasurePending = "erasure_pending", Warning, "read the node's log if this lasts";
@@ -86,7 +86,7 @@ finding_kinds! {
     WitnessRejects = "witness_rejects", Warning, "check its key, and that it knows the ledger";
     WitnessConflict = "witness_conflict", Critical, "keep all data directories";
     ArchiveFails = "archive_fails", Critical, "check the directory or bucket, and its permissions";
-    ArchiveFileIgnored = "archive_file_ignored", Warning, "repair or remove it, but if `tallykeep verify` accepts its directory, first give that to `tallykeep redact --from-ledger`";
+    ArchiveFileIgnored = "archive_file_ignored", Warning, "repair or remove it, but if `tallykeep verify --trust-policy FILE DIR` accepts its directory, first run `tallykeep redact --from-ledger DIR --reason TEXT`";
     ArchiveHasTakeover = "archive_has_takeover", Warning, "stop this cluster if it is the old site; only if the takeover was undone, repeat its redactions, keep a copy, and remove both";
     BackupFails = "backup_fails", Warning, "check the directory or bucket, and its permissions";
     BackupBroken = "backup_broken", Warning, "check the storage, and back up by hand";

@@ -232,12 +232,12 @@ impl<'a> Checker<'a> {
         Err(match ledger {
             None if !has_witnesses => {
                 "too few nodes of the trust policy have signed this checkpoint. If nodes were replaced, give the ledger's \
-                 bundle too, from `tallykeep export --bundle`"
+                 bundle too, from `tallykeep export ledger.bundle --bundle`"
             }
             Some(_) if !has_witnesses => "too few nodes of the trust policy have signed this checkpoint",
             None => {
                 "too few nodes and witnesses of the trust policy have signed this checkpoint. Witnesses sign only the ledger: \
-                 give its bundle too, from `tallykeep export --bundle`"
+                 give its bundle too, from `tallykeep export ledger.bundle --bundle`"
             }
             Some(_) => "this checkpoint is not in the witnessed ledger. Get this file again, and then the ledger",
         }

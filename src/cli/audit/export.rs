@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use indicatif::{HumanBytes, ProgressBar};
+use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget};
 use tokio::signal::ctrl_c;
 
 use tallykeep_client::{Client, Request, Stream};
@@ -21,7 +21,7 @@ use super::import::Format;
 use super::query::warn_if_partial;
 use crate::nodes::Nodes;
 use crate::target::Target;
-use crate::terminal::{progress_bar, sanitize};
+use crate::terminal::{open_stdout, progress_bar, sanitize};
 use crate::{CsvOptions, Error, errln, time, write_error};
 
 /// Arguments of `tallykeep export`.
@@ -167,7 +167,11 @@ impl Export {
     /// Writes the export to standard output. An interrupted export is not restarted, because the output cannot be
     /// retracted.
     async fn print(&self) -> Result<ExitCode, Error> {
-        match self.stream_to(&mut io::stdout(), Path::new("standard output")).await {
+        // The bar erases its line, which it would share with any output that reaches the terminal, also through a pipe.
+        if !Path::new("/dev/stdout").is_file() {
+            self.bar.set_draw_target(ProgressDrawTarget::hidden());
+        }
+        match self.stream_to(&mut open_stdout(), Path::new("standard output")).await {
             Ok(None) => self.bar.finish_and_clear(),
             Ok(Some(interruption)) => {
                 let what = "the export was interrupted; the output is incomplete";

@@ -15,7 +15,7 @@ use crate::bounds::{COMMAND_CELL_COLUMNS, COMMAND_PAGE_ENTRIES};
 use crate::nodes::Nodes;
 use crate::pages::Pages;
 use crate::target::Target;
-use crate::terminal::{self, Table, sanitize, to_json, truncate};
+use crate::terminal::{self, Table, shell_quote, to_json, truncate};
 use crate::{Error, errln, time};
 
 /// Arguments of `tallykeep query`.
@@ -74,7 +74,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         match page.cursor {
             None => return Ok(ExitCode::SUCCESS),
             Some(more) if left == 0 => {
-                errln!("there are more: --all, or --cursor {}", sanitize(&more));
+                errln!("there are more: --all, or --cursor {}", shell_quote(&more));
                 return Ok(ExitCode::SUCCESS);
             }
             more => query.cursor = more,
@@ -91,7 +91,8 @@ pub(crate) fn warn_if_partial(expired_until_ms: Option<u64>, archived_until_ms: 
     }
     if let Some(until) = archived_until_ms.map(time::format_millis) {
         errln!(
-            "warning: entries up to {until} may be only in the archive, which an operator can read with `export --with-archive`"
+            "warning: entries up to {until} may be only in the archive, which an operator can read with \
+             `tallykeep export --with-archive --since DATE --until {until}`"
         );
     }
 }

@@ -1,5 +1,6 @@
 //! The requests of `tallykeep init`, `join` and `members join-token`.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -12,13 +13,17 @@ use tallykeep_api_types::{
 use tallykeep_client::{Client, ConnectionString, Request};
 use tallykeep_primitives::duration::format_ms;
 use tallykeep_primitives::error::Code;
+use tallykeep_primitives::shell::format_command;
 
-use super::members::format_members;
+use super::members::{fetch_members, format_members};
 use crate::Error;
 use crate::bounds::COMMAND_TIMEOUT;
 use crate::error::format_error;
 use crate::nodes::build_client;
 use crate::terminal::to_json;
+
+/// Stands for the new machine's host name in a printed `join` command. Only the operator knows that name.
+pub const HOST_PLACEHOLDER: &str = "HOST_NAME";
 
 /// Interval at which a joining node requests promotion to voter. The admin audit log records each request.
 const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +58,8 @@ impl SetupClient {
         let afterwards = match settings.archive_url {
             Some(_) => "Older ones remain in the archive.",
             None => {
-                "Older ones are deleted. To keep them, use `tallykeep settings set` with --retention or --archive."
+                "Older ones are deleted. To keep them, run `tallykeep settings set --retention DURATION` or \
+                 `tallykeep settings set --archive URL`."
             }
         };
         Ok(format!(
@@ -64,7 +70,7 @@ impl SetupClient {
     }
 
     /// Creates a join token, and returns the `tallykeep join` command line that uses it, and its expiry in ms since
-    /// the Unix epoch.
+    /// the Unix epoch. If a member has a host name, the command asks for that of the new machine.
     ///
     /// # Errors
     /// If the cluster rejects the request, or does not respond.
@@ -72,12 +78,16 @@ impl SetupClient {
         &self,
         request: &NewJoinToken,
     ) -> Result<(String, u64), Error> {
+        let nodes = fetch_members(&self.0).await?;
+        let has_names = nodes.iter().any(|node| node.member.http.parse::<SocketAddr>().is_err());
         let created = self.post(&["admin", "join-tokens"], request).await;
         let JoinTokenResponse { address, token, expires_time } = created
             .map_err(|error| Error::from_client_error(&error, "no node created a token in time"))?;
-        // A shell would expand the brackets of an IPv6 address.
-        let quote = if address.starts_with('[') { "'" } else { "" };
-        Ok((format!("tallykeep join {quote}{address}{quote} {token}"), expires_time))
+        let mut command = format_command("join", &[], &[&address, &token]);
+        if has_names {
+            command += &format!(" --address {HOST_PLACEHOLDER}");
+        }
+        Ok((command, expires_time))
     }
 
     /// Redeems the join token to add the machine to the cluster.

@@ -17,6 +17,7 @@ use tallykeep_api_types::{
 };
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::error::Code;
+use tallykeep_primitives::shell::format_command;
 
 use super::join::SetupClient;
 use super::recovery_file::RecoveryFile;
@@ -161,8 +162,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             // The cluster would reject only the second step, and keep the new node as a learner.
             let nodes = fetch_members(&client).await?;
             if nodes.iter().any(|node| node.member.id == *old && node.member.standby) {
+                let options =
+                    [("id", &*new.id.to_string()), ("http", &new.http), ("peer", &new.peer)];
+                let add = format_command("members add --standby", &options, &[]);
                 return Err(Error::Rejected(format!(
-                    "node {old} is a standby: add the new one with `members add --standby`, and remove node {old}"
+                    "node {old} is a standby: run `{add}`, and then `tallykeep members remove {old}`"
                 )));
             }
             add_learner(&client, new, false).await?;
@@ -267,7 +271,9 @@ fn to_command_error(error: tallykeep_client::Error) -> Error {
 
 /// Returns the nodes in the newest committed member list. Lists from removed nodes are ignored, because they
 /// may be stale.
-async fn fetch_members(client: &Client) -> Result<Vec<tallykeep_api_types::Node>, Error> {
+pub(super) async fn fetch_members(
+    client: &Client,
+) -> Result<Vec<tallykeep_api_types::Node>, Error> {
     let statuses = fetch_cluster_statuses(client).await?;
     let members = statuses.iter().filter(|status| !status.removed);
     // A newer list has a greater value.

@@ -19,7 +19,8 @@ use crate::nodes::Nodes;
 use crate::pages::Pages;
 use crate::target::parse_segment;
 use crate::terminal::{
-    self, Table, format_fields, format_optional, format_table, sanitize, to_json, truncate,
+    self, Table, format_fields, format_optional, format_table, sanitize, shell_quote, to_json,
+    truncate,
 };
 use crate::{Error, errln, time};
 
@@ -219,7 +220,7 @@ impl Context {
             let Some(next) = next else { return Ok(()) };
             if left == 0 {
                 if !self.as_json {
-                    errln!("there may be more: continue with --cursor {next}");
+                    errln!("there may be more: continue with --cursor {}", shell_quote(&next));
                 }
                 return Ok(());
             }

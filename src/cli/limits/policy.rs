@@ -5,12 +5,14 @@ use std::process::ExitCode;
 
 use serde::de::DeserializeOwned;
 
+use tallykeep_api_types::bounds::POLICIES_MAX;
 use tallykeep_api_types::{
     DeleteResponse, NewPolicy, Policies, Policy, PolicyChanges, StoreResponse, TypeWithoutPolicy,
 };
 use tallykeep_client::Request;
 use tallykeep_primitives::bounds::CHECK_LIMITS_MAX;
 use tallykeep_primitives::limit::{Limit, Limits};
+use tallykeep_primitives::shell::format_command;
 
 use super::envoy::{EnvoyImport, format_change};
 use crate::bounds::COMMAND_TIMEOUT;
@@ -125,9 +127,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::List => {
             let all: Policies = context.call(Request::get(["admin", "policies"])).await?;
             print_value(&all, context.as_json, &format_policies(&all.policies));
-            for TypeWithoutPolicy { r#type, blocks, .. } in &all.types_without_policy {
+            for TypeWithoutPolicy { binding, r#type, blocks } in &all.types_without_policy {
+                let option = binding.as_deref().map(|binding| ("binding", binding));
+                let command = format_command("terms list", option.as_slice(), &[r#type]);
                 errln!(
-                    "note: the type {type:?} has no policy, but has blocks ({blocks}), which `tallykeep terms list` shows"
+                    "note: the type {type:?} has no policy, but has blocks ({blocks}), which `{command}` shows"
                 );
             }
         }
@@ -210,6 +214,13 @@ impl Context {
             imported.add_file(&read_file(file)?).map_err(unreadable)?;
         }
         let EnvoyImport { mut domains, unsupported, .. } = imported;
+        // A node would report only that the request's body is too large.
+        if domains.policies.len() as u64 > POLICIES_MAX {
+            return Err(Error::Rejected(format!(
+                "the files define {} policies, but a cluster can have at most {POLICIES_MAX} [policies_full]",
+                domains.policies.len()
+            )));
+        }
         let may_change = unsupported.is_empty() || force;
         domains.dry_run = dry_run || !may_change;
         let post = Request::post(["admin", "policies"], to_json(&domains)).repeatable();

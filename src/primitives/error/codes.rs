@@ -51,7 +51,7 @@ codes! {
          give it another type. To move limits into a policy without downtime: store a policy without metered limits, deploy the \
          code that passes no limits, and then add the metered limit";
     NoPolicy = 400, "no_policy", "the request requires a policy, and none exists for its `type`",
-        "no policy is stored for the type. Store one with `tallykeep policy put`";
+        "no policy is stored for the type. Store one, as in `tallykeep policy put TYPE minute=100/1m`";
     NotTls = 400, "not_tls", "a plain HTTP request was sent to a TLS port", "this port uses TLS: use https://";
     OldHttpVersion = 400, "old_http_version", "an export was requested over HTTP/1.0, which cannot signal a truncated response";
     OtherClass = 400, "other_class", "the object belongs to another class";
@@ -100,8 +100,7 @@ codes! {
     NotAMember = 409, "not_a_member", "the node is not a member, or is not a voter";
     NotCaughtUp = 409, "not_caught_up", "the node has not caught up yet";
     PlanInUse = 409, "plan_in_use", "the terms of an identifier name the plan, as its current or its pending plan",
-        "identifiers still have this plan, as their current or their pending plan. Give them another plan first: \
-         `tallykeep terms list` shows them";
+        "identifiers still have this plan, as their current or their pending plan. Give them another plan first";
     PlansFull = 409, "plans_full", "the policy has the maximum number of plans";
     PoliciesFull = 409, "policies_full", "the maximum number of policies has been reached";
     ReservationExpired = 409, "reservation_expired", "the reservation has expired, so it cannot be extended or replayed",

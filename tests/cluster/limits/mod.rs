@@ -1,6 +1,7 @@
 //! Tests rate limiting and billing on real clusters.
 
 mod activity;
+mod advice;
 mod billing;
 mod blocks;
 mod confirmations;

@@ -20,8 +20,8 @@ use tallykeep_tls::Trust;
 
 use super::formats::{current_release, find_releases, pack, unpack};
 use crate::support::{
-    Api, Ports, Process, Response, check_body, is_free, run, run_with, small_log_variable,
-    wait_until,
+    Api, Ports, Process, Response, check_body, is_free, run, run_in_shell, run_with,
+    small_log_variable, wait_until,
 };
 
 /// A simulated host. Dropping it kills its node.
@@ -379,6 +379,99 @@ async fn init_behind_nat_listens_on_all_interfaces_and_points_local_commands_at_
 }
 
 #[tokio::test]
+async fn a_joined_machine_backs_up_beside_its_own_data_unless_the_cluster_names_a_location() {
+    for is_named in [false, true] {
+        let [first, second] = [(); 2].map(|()| Host::new());
+        // Release 0.5 wrote this location to the configuration, as the option does.
+        let option = format!(" --backups file://{}", first.path("lib/backups").display());
+        first.start(&format!("init{}", if is_named { &option } else { "" })).succeeds().await;
+        let (code, _, stderr) = second.start(&first.join_command("").await).output().await;
+        let dir = if is_named { &first } else { &second }.path("lib/backups");
+        let url = format!("file://{}", dir.display());
+        assert!(code == Some(0) && stderr.contains(&url), "{stderr}");
+        wait_until("the second node has a backup", async || {
+            let status = second.api().get_json(1, "/admin/cluster").await["backups"].take();
+            assert_eq!(status["url"], url);
+            status["newestTime"].as_u64().ok_or_else(|| status.to_string())
+        })
+        .await;
+        assert!(dir.exists());
+    }
+}
+
+#[tokio::test]
+async fn commands_that_init_prints_work_with_any_path() {
+    let host = Host::new();
+    let (root, ports) = (host.root.path().display(), host.ports.numbers());
+    let script = format!(
+        "tallykeep init --nodes 1 --address 127.0.0.1 --http-port {} --peer-port {} --data {root}/lib/data \
+         --config \"{root}/it's \\$HOME/node.toml\"",
+        ports[0], ports[1]
+    );
+    let (_, stdout, stderr) = run_in_shell(&script, &[small_log_variable()]).output().await;
+    let export = stdout.lines().find(|line| line.contains("export TALLYKEEP")).expect(&stderr);
+    run_in_shell(&format!("{export} && tallykeep tokens list"), &[]).succeeds().await;
+
+    host.kill().await;
+    let serve = stderr.lines().find_map(|line| line.split_once("manager run: ")).expect(&stderr).1;
+    let _node = run_in_shell(&format!("exec {serve}"), &[small_log_variable()]);
+    run_in_shell(&format!("{export} && tallykeep status --wait-ready 60s"), &[]).succeeds().await;
+}
+
+#[tokio::test]
+async fn join_asks_for_a_host_name_and_addresses_that_the_certificate_lacks_are_not_announced() {
+    let hosts = [(); 3].map(|()| Host::new());
+    let [first, second, standby] = &hosts;
+    let printed = first.start_with("localhost", "init --nodes 2", &[]).succeeds().await;
+    let join = printed.lines().find_map(|line| line.trim().strip_prefix("tallykeep ")).unwrap();
+    assert!(join.ends_with(" --address HOST_NAME"), "{join}");
+    assert_fails(second.start_with("HOST_NAME", join, &[]), "replace HOST_NAME").await;
+    second.start(join).succeeds().await;
+    let to_first = format!("https://localhost:{}", first.ports.numbers()[0]);
+    let join = second.join_command("").await;
+    assert!(join.ends_with(" --address HOST_NAME"), "{join}");
+    standby.start_with("127.0.0.3", &format!("{join} --standby"), &[]).succeeds().await;
+    let to_standby = format!("https://127.0.0.3:{}", standby.ports.numbers()[0]);
+
+    let mut nodes = Vec::new();
+    for (names, standbys) in
+        [(&["localhost"][..], None), (&["localhost", "127.0.0.3"][..], Some(&to_standby))]
+    {
+        let names = Vec::from_iter(names.iter().map(|name| (*name).to_owned()));
+        let company = rcgen::generate_simple_self_signed(names).unwrap();
+        fs::write(first.path("company.crt"), company.cert.pem()).unwrap();
+        fs::write(first.path("company.key"), company.signing_key.serialize_pem()).unwrap();
+        let [config, pid, certificate, key] =
+            ["etc/node.toml", "lib/tallykeep.pid", "company.crt", "company.key"]
+                .map(|name| first.path(name));
+        first.kill().await;
+        let environment = [
+            ("TALLYKEEP__TLS__CLIENTS__CERTIFICATE", certificate.as_os_str()),
+            ("TALLYKEEP__TLS__CLIENTS__KEY", key.as_os_str()),
+            ("PID_FILE", pid.as_os_str()),
+            small_log_variable(),
+        ];
+        let serve =
+            format!("echo $$ >$PID_FILE && exec tallykeep serve --config {}", config.display());
+        nodes.push(run_in_shell(&serve, &environment));
+        let trust = Trust::from_file(&first.path("etc/ca.crt")).unwrap();
+        let api = Api::trusting(&trust, vec![to_first.clone()]).with_token(first.api().token());
+        api.wait_status(1, "/readyz", 200).await;
+
+        let expected = Vec::from_iter([&to_first].into_iter().chain(standbys).cloned());
+        let token = json!({"name": format!("shop-{}", nodes.len()), "scopes": ["check"]});
+        let created = api.post(1, "/admin/tokens", token.to_string()).await.json();
+        assert_eq!(created["endpoints"], json!(expected));
+        let check = api.request(Method::POST, 1, "/check").header("tallykeep-discover", "true");
+        let discovery = Response::fetch(check.body(check_body("a", 5, 1000))).await.unwrap();
+        assert_eq!(discovery.header("tallykeep-members"), expected.join(","));
+        let announced =
+            discovery.headers.get("tallykeep-standbys").map(|urls| urls.to_str().unwrap());
+        assert_eq!(announced, standbys.map(String::as_str));
+    }
+}
+
+#[tokio::test]
 async fn a_node_that_the_cluster_cannot_reach_does_not_join() {
     let (first, commands) = Host::first().await;
     for (port, option) in ["--http-listen", "--peer-listen"].into_iter().enumerate() {
@@ -639,6 +732,10 @@ async fn init_restore_keeps_application_credentials_but_invalidates_join_tokens(
         stdout.contains("not the CA that") && stdout.contains("not the operator's token"),
         "{stdout}"
     );
+    assert!(!stdout.contains("outdated"), "{stdout}");
+    let drill_with_new_keys = init.replace("--successor", "--drill --new-keys --nodes 1");
+    let stdout = Host::new().start(&drill_with_new_keys).succeeds().await;
+    assert!(!stdout.contains("that the backup records"), "{stdout}");
     wait_for_entry(&other).await;
     assert_ne!(other.read_toml("etc/recovery.toml"), old.read_toml("etc/recovery.toml"));
 
@@ -731,11 +828,7 @@ async fn write_samples_to(release: &Path) {
     api.wait_status(1, "/ledger/tlog/policy", 200).await;
     fs::copy(host.save_trust_policy().await, dir.join("policy")).unwrap();
     host.run_as_operator(&format!("backup {}/backup.tar", dir.display())).succeeds().await;
-    let mut file = host.read_toml("etc/recovery.toml");
-    // Remove the backup location from the sample. Otherwise a node restored from the sample would
-    // write backups outside its test's directory.
-    file["settings"].as_table_mut().unwrap().remove("backups");
-    fs::write(dir.join("recovery.toml"), file.to_string()).unwrap();
+    fs::copy(host.path("etc/recovery.toml"), dir.join("recovery.toml")).unwrap();
     pack(release, host.root.path(), "recovery");
 }
 

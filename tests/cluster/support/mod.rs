@@ -29,7 +29,9 @@ use tallykeep_tls::Trust;
 
 pub use api::{Api, Response, check_body, iso, now_ms};
 pub use load::{Cause, Failure, Load, Record};
-pub use node::{Process, run, run_from, run_to_end, run_with, run_with_closed_output};
+pub use node::{
+    Process, run, run_from, run_in_shell, run_to_end, run_with, run_with_closed_output,
+};
 pub use ports::{Ports, is_free};
 pub use seed::test_seed;
 pub use shim::Shim;

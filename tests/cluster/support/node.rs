@@ -199,6 +199,15 @@ pub fn run_with<S: AsRef<OsStr>>(arguments: &[S], environment: &[(&str, &OsStr)]
     start(tallykeep().args(arguments).envs(environment.iter().copied()))
 }
 
+/// Starts a shell with `script`, as if a user had pasted it. The binary is on its `PATH`.
+pub fn run_in_shell(script: &str, environment: &[(&str, &OsStr)]) -> Process {
+    let dir = Path::new(PROGRAM).with_file_name("");
+    let path = format!("{}:{}", dir.display(), std::env::var("PATH").expect("a PATH"));
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).env_clear().env("PATH", path).stdin(Stdio::null());
+    start(shell.envs(environment.iter().copied()))
+}
+
 /// Starts the binary, and redirects its standard output and standard error to a broken pipe.
 pub fn run_with_closed_output(arguments: &[&str], environment: &[(&str, &OsStr)]) -> Process {
     let dir = tempfile::tempdir().expect("a directory for temporary files");

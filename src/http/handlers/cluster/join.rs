@@ -265,8 +265,8 @@ fn validate_request(
 pub(super) fn shared_files(api: &Api) -> Result<(&SharedFiles, Files)> {
     let ca = api.monitored.client_tls.as_ref().and_then(|clients| clients.ca_files());
     api.guard.shared.as_ref().zip(ca).ok_or_else(|| {
-        let message = "machines can join only through a node with [auth] and [tls.ca]: use `tallykeep members add` \
-            instead";
+        let message = "machines can join only through a node with [auth] and [tls.ca]: see \
+            `tallykeep members add --help` instead";
         Error::new(Code::CannotJoin, message)
     })
 }

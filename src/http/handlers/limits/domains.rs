@@ -26,6 +26,11 @@ use crate::context::api::ApiState;
 use crate::context::trees::match_order;
 use crate::middleware::auth::{add_audit_detail, set_audit_details};
 
+const _: () = assert!(
+    POLICIES_MAX == tallykeep_api_types::bounds::POLICIES_MAX,
+    "`policy import` checks this limit before it sends the policies"
+);
+
 /// `POST /admin/policies`: replaces the policies of the given domains, and responds with the changes. Some
 /// changes need a [`confirmation`].
 pub(crate) async fn import_policies(

@@ -17,9 +17,11 @@ use tallykeep_machine::limits::billing::TypeTotals;
 use tallykeep_machine::limits::plan::{self, PlanRecord};
 use tallykeep_machine::limits::policy::{self, PolicyRecord, StoredPolicy};
 use tallykeep_machine::limits::terms;
-use tallykeep_machine::{Operation, Outcome, SINCE_0_5, SINCE_0_6, SetPlan, SetPolicy, View};
+use tallykeep_machine::{
+    Operation, Outcome, Rejection, SINCE_0_5, SINCE_0_6, SetPlan, SetPolicy, View,
+};
 use tallykeep_primitives::descriptor;
-use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::Limits;
 use tallykeep_primitives::terms::LimitChanges;
 use tallykeep_runtime::background::run_in_place;
@@ -35,7 +37,9 @@ use crate::bindings::{Binding, Class};
 use crate::bounds::TERMS_LIMIT_MAX;
 use crate::context::api::{Api, ApiState};
 use crate::handlers::limits::confirmation::{self, Change};
-use crate::handlers::limits::rejections::{EXAMPLE_LIMIT, describe_missing_policy};
+use crate::handlers::limits::rejections::{
+    EXAMPLE_LIMIT, describe_missing_policy, format_policy_command,
+};
 use crate::handlers::limits::restarts;
 use crate::handlers::revision::{expected_revision, with_revision};
 use crate::middleware::auth::{Restrictions, add_audit_detail, set_audit_details};
@@ -101,11 +105,12 @@ impl<'a> PolicyTarget<'a> {
         read: impl Fn(&dyn View, PolicyRecord) -> io::Result<T>,
     ) -> Result<T> {
         let read = |view: &dyn View| self.find(view)?.map(|policy| read(view, policy)).transpose();
-        api.cluster.read(read).await?.ok_or_else(|| self.missing_error())
+        api.cluster.read(read).await?.ok_or_else(|| self.missing_error(api))
     }
 
-    fn missing_error(&self) -> Error {
-        let message = describe_missing_policy(&self.type_, EXAMPLE_LIMIT);
+    fn missing_error(&self, api: &Api) -> Error {
+        let message =
+            describe_missing_policy(api, self.binding.namespace.id(), &self.type_, EXAMPLE_LIMIT);
         Error::not_found(format!("{}: {message}", self.binding.name))
     }
 }
@@ -290,6 +295,15 @@ async fn set_plan(
     let changed = json!({"kind": "plan", "binding": binding.name, "type": type_, "plan": name});
     let before = match api.proposer.execute(None, operation).await?.outcome {
         Outcome::PlanSet { before } => before.map(|limits| NewPlan { limits }),
+        Outcome::Rejected(Rejection::PlanInUse) => {
+            let command =
+                format_policy_command(api, binding.namespace.id(), "terms list", &[&type_]);
+            let error = Error::from(Code::PlanInUse);
+            return Err(Error {
+                message: format!("{}: `{command}` shows them", error.message),
+                ..error
+            });
+        }
         other => return Err(error::from_outcome(&other)),
     };
     add_audit_detail("before", json!(before));
@@ -312,7 +326,7 @@ pub(crate) async fn list_terms(
         let list = |policy| terms::list(view, &policy, first, limit + 1, api.cluster.now_ms());
         run_in_place(|| policy.map(list).transpose())
     };
-    let mut rows = api.cluster.read(read).await?.ok_or_else(|| target.missing_error())?;
+    let mut rows = api.cluster.read(read).await?.ok_or_else(|| target.missing_error(&api))?;
     let cursor = (rows.len() > limit).then(|| rows.remove(limit).0);
     let rows = rows.into_iter().filter(|(_, terms)| !terms.is_empty());
     let has_separate_caps = api.cluster.progress().borrow().version >= SINCE_0_5;

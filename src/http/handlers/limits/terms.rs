@@ -16,7 +16,9 @@ use tallykeep_primitives::limit::{Limit, validate_anchor_time};
 use tallykeep_primitives::scopes::Scopes;
 use tallykeep_primitives::terms::{Term, TermsChange};
 
-use super::rejections::{EXAMPLE_LIMIT, describe_missing_policy, format_names};
+use super::rejections::{
+    EXAMPLE_LIMIT, describe_missing_policy, format_names, format_policy_command,
+};
 use super::{addresses, confirmation, envoy};
 use crate::base::error::{self, HttpResult};
 use crate::base::parameters::IdentifierParameters;
@@ -53,9 +55,10 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
     let has_policy = found == Found::Policy;
     if !has_policy && !change.changes_only_block() {
         let advice = ". Checks must then omit their own limits, or only a block applies to them";
-        return Err(
-            Error::not_found(describe_missing_policy(r#type, EXAMPLE_LIMIT) + advice).into()
-        );
+        return Err(Error::not_found(
+            describe_missing_policy(&api, namespace, r#type, EXAMPLE_LIMIT) + advice,
+        )
+        .into());
     }
     let changes_override_or_block = change.block.is_some()
         || change.remove.contains(&Term::Block)
@@ -131,8 +134,13 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
                 None => Ok(Vec::new()),
             };
             let plans = api.cluster.read(read).await?;
+            let pending = change.pending_plan.iter().flat_map(|pending| &pending.plan);
+            let mut named = change.plan.iter().chain(pending).map(|name| &**name);
+            let unknown = named.find(|name| plans.iter().all(|(known, _)| known != *name));
+            let arguments = [&**r#type, unknown.unwrap_or("PLAN")];
+            let command = format_policy_command(&api, namespace, "plans put", &arguments);
             let message = format!(
-                "the policy has no plan with this name. Its plans are: {}. `tallykeep plans put` creates one",
+                "the policy has no plan with this name. Its plans are: {}. `{command}` creates it",
                 format_names(plans.iter().map(|(name, _)| name))
             );
             Err(Error::new(Code::UnknownPlan, message).into())
