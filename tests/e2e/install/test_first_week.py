@@ -280,6 +280,59 @@ class FirstWeek(unittest.TestCase):
         follow(machines[1], "alerts.md#file_unreadable", "chgrp")
         wait_until_healthy(self.replace_first_machine(machines))
 
+    def test_administrator_leaves_with_one_round_of_restarts_and_no_outage(self):
+        machines = self.start_cluster()
+        first, page = machines[0], "administrator-leaves.md"
+        own = follow(first, "tokens.md#name-your-administrators", "tokens create").strip()
+        query = find_command("operations/tokens.md#who-did-what", "query")
+        self.assertIn("tokens.post", first.run(f"export TALLYKEEP_URL='{own}'\n{query}"))
+        first.run("tallykeep tokens create shop --scope check; cp -r /etc/tallykeep old")
+
+        follow(first, page, "certs init")
+        for machine in machines[1:]:
+            shutil.copytree(first.folder / "new", machine.folder / "new")
+        for machine in machines:
+            follow(machine, page, "cp new/both.crt")
+        for machine in machines:
+            wait_until("the reload", lambda m=machine: "new certificates are" in m.read_log())
+        shop = self.add_host()
+        with self.sell(shop, follow(first, page, "shop-2")) as wait_for_progress:
+            for machine in machines:
+                follow(machine, page, "systemctl stop")
+                wait_for_progress()
+            for machine in machines:
+                follow(machine, page, "cp new/ca.crt")
+        with self.sell(shop, follow(first, page, "shop-3")):
+            follow(first, page, "tokens revoke")
+            self.assertIn("tokens.delete", follow(first, page, "members list"))
+            follow(first, page, "tallykeep backup")
+            for machine in machines:
+                follow(machine, page, "rm -r new")
+                wait_until_healthy(machine)
+
+        for machine in machines:
+            members = f"tallykeep members list --endpoint https://{machine.address}:7001"
+            new_ca, new_token = "/etc/tallykeep/ca.crt", "/etc/tallykeep/operator.token"
+            first.run(f"{members} --ca {new_ca} --token-file {new_token}")
+            for token in ("$(cat old/operator.token)", re.search(r"tk_\w+", own)[0]):
+                rejected = first.attempt(f"{members} --ca {new_ca} --token {token}")
+                self.assertIn("token", rejected.stderr)
+                self.assertNotEqual(rejected.returncode, 0)
+            machine.run(f"test $(grep -c BEGIN {new_ca}) = 1")
+        first.run("! cmp -s old/ca.crt /etc/tallykeep/ca.crt || exit 1")
+        self.assertIn(
+            "another cluster", first.attempt("tallykeep config recovery-file recovery.toml").stderr
+        )
+
+        # The new recovery file restores the new backup.
+        spare = self.add_machine()
+        for name in ("recovery-new.toml", "new-secrets.tar"):
+            shutil.copy(first.folder / name, spare.folder)
+        spare.run(
+            "tallykeep init --restore new-secrets.tar --drill --recovery-file recovery-new.toml --nodes 1"
+        )
+        self.assertIn("shop-3", spare.run("tallykeep tokens list"))
+
     def test_trial_with_two_voters_is_discarded_for_a_voter_and_a_standby(self):
         first, second = self.add_machine(), self.add_machine()
         created = first.attempt("tallykeep init --nodes 2")
