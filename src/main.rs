@@ -397,18 +397,21 @@ mod tests {
         let messages = read_messages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
         // After "for" or "by", a message only names a command.
         let command = Regex::new("(for |by )?`(tallykeep [^`]*)`").unwrap();
-        let value = Regex::new(r"\{\w*\}").unwrap();
+        let fill_in = |line: &str| {
+            let words = line.split(' ').map(|word| match word {
+                "COMMAND" => "check",
+                "DURATION" => "90d",
+                "DATE" | "{until}" => "2026-11-01",
+                _ if word.starts_with('{') => "1",
+                _ => word,
+            });
+            Vec::from_iter(words).join(" ")
+        };
         let suggested = command.captures_iter(&messages).filter(|found| found.get(1).is_none());
-        let suggested = Vec::from_iter(suggested.map(|found| {
-            value
-                .replace_all(&found[2], "1")
-                .replace("DURATION", "90d")
-                .replace("DATE", "2026-11-01")
-        }));
+        let suggested = Vec::from_iter(suggested.map(|found| fill_in(&found[2])));
         assert!(suggested.len() > 20, "{suggested:?}");
         let is_wrong = |line: &&String| {
-            let parsed =
-                build_parser().try_get_matches_from(line.replace("COMMAND", "check").split(' '));
+            let parsed = build_parser().try_get_matches_from(line.split(' '));
             parsed.is_err_and(|error| error.kind() != clap::error::ErrorKind::DisplayHelp)
         };
         assert_eq!(Vec::from_iter(suggested.iter().filter(is_wrong)), [""; 0]);
