@@ -138,7 +138,7 @@ async fn change_grant(
         (Outcome::Rejected(rejection), GrantAction::Create(new)) => {
             let policy = api.cluster.read(|view| policy::find(view, namespace, &type_)).await?;
             let limits = policy.map_or(Limits::NONE, |policy| policy.limits);
-            Err(rejections::explain_grant(&api, namespace, &type_, &new.limit, &limits, rejection)
+            Err(rejections::explain_grant(api, namespace, &type_, &new.limit, &limits, rejection)
                 .into())
         }
         (other, _) => Err(error::from_outcome(&other).into()),
