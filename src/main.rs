@@ -374,11 +374,8 @@ mod tests {
 
     /// Returns the text of the messages in the Rust files below `path`, without comments and tests.
     fn read_messages(path: &Path) -> String {
-        // The API's description, and the summary of an import, name commands without their values.
-        if ["tests", "tests.rs", "openapi", "import/summary.rs"]
-            .iter()
-            .any(|end| path.ends_with(end))
-        {
+        // The API's description names commands without their values.
+        if ["tests", "tests.rs", "openapi"].iter().any(|end| path.ends_with(end)) {
             return String::new();
         }
         if let Ok(entries) = std::fs::read_dir(path) {

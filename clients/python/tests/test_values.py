@@ -194,7 +194,9 @@ def test_anchor_time_is_rounded_down_to_the_second(client: Any, type: str) -> No
     for anchor in anchors:
         terms = client.change_terms("a", type, billing_period={"anchorTime": anchor})
         assert terms["billingPeriod"]["anchorTime"] == second_ms
-        decision = client.check(unique_name(), limits=[Limit(9, period="day", anchor_time_ms=anchor)])
+        decision = client.check(
+            unique_name(), limits=[Limit(9, period="day", anchor_time_ms=anchor)]
+        )
         assert decision.reset_time_ms == second_ms + 24 * HOUR_MS
     block = {"expiresTime": late_ms + HOUR_MS}
     assert client.change_terms("a", type, block=block)["block"] == block

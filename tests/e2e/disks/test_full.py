@@ -10,7 +10,6 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from conftest import is_check_decided, run
 from sst import read_blocks
-
 from tallykeep_testing.cluster import Cluster
 from tallykeep_testing.http import send
 from tallykeep_testing.wait import wait_for
@@ -78,7 +77,9 @@ def import_days(cluster, days, entries_per_day):
                 }
                 for number in range(first, first + 500)
             ]
-            response = send("POST", f"{cluster.endpoints[0]}/admin/import", {"entries": entries}, 60)
+            response = send(
+                "POST", f"{cluster.endpoints[0]}/admin/import", {"entries": entries}, 60
+            )
             assert response.status == 200, response
 
 
@@ -115,7 +116,9 @@ def test_erasure_without_room_says_what_it_needs_and_ends_once_it_has_it(tmp_pat
     data = tmp_path / "data1"
     with start_cluster(tmp_path, 1, 20 * MB) as cluster:
         import_days(cluster, 1, 4_000)
-        page = json.loads(run(cluster, f"export --user {USER} --format ndjson").stdout.split("\n")[0])
+        page = json.loads(
+            run(cluster, f"export --user {USER} --format ndjson").stdout.split("\n")[0]
+        )
         entry = {"id": page["id"], "timestamp": page["timestamp"], "reason": "request"}
         day = time.strftime("%F", time.gmtime(page["timestamp"] // 1000))
         resize(data, wait_until_settled(data) + 20.25 * MB)

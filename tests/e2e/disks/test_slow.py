@@ -6,8 +6,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from conftest import is_check_decided, run
 
+from conftest import is_check_decided, run
 from tallykeep_testing import ROOT
 from tallykeep_testing.cluster import Cluster
 from tallykeep_testing.fakeclock import build_shim

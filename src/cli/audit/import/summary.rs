@@ -60,14 +60,14 @@ impl Summary {
         if self.expired > 0 && !args.skip_expired {
             advice.push(
                 "entries older than the retention were skipped: raise it with `tallykeep settings \
-                 set --retention`, keep them for one more retention with --keep-expired, or accept \
-                 this with --skip-expired",
+                 set --retention DURATION`, keep them for one more retention with --keep-expired, or \
+                 accept this with --skip-expired",
             );
         }
         if self.over_quota > 0 {
             advice.push(
-                "the import stopped at a quota: raise it with `tallykeep settings set`, and run the \
-                 import again",
+                "the import stopped at a quota: raise it (see `tallykeep settings set --help`), and \
+                 run the import again",
             );
         }
         if self.rejected > 0 {
