@@ -8,7 +8,7 @@ use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, properties};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, WriteBatch, properties};
 
 use crate::rocks;
 use crate::space::disk_space;
@@ -61,6 +61,8 @@ pub(crate) fn erase_in_pieces(
         let room_bytes = disk_space(db.path())?.free.saturating_sub(reserve_bytes);
         let piece = plan_piece(&files, &wanted, room_bytes, step_bytes);
         check_room(db, reserve_bytes + estimate_bytes(&files, piece, step_bytes))?;
+        // After an earlier error, RocksDB refuses writes and compactions alike, but counts no further error.
+        db.write_without_wal(WriteBatch::default()).map_err(io::Error::other)?;
         compact(db, table.name(), piece)?;
         let next = [piece.last, &[0]].concat();
         ranges.retain(|range| range.0 != table || range.2 >= next);
@@ -120,11 +122,10 @@ fn plan_piece<'a>(
     step_bytes: u64,
 ) -> Span<'a> {
     let start = wanted[0].first;
-    // If the piece includes a file's first key, `compact` can tell from that file whether it has succeeded.
-    let around = files.iter().rfind(|file| Span { first: start, last: start }.overlaps(file));
-    let first = around.map_or(start, |file| &file.first);
     let deepest = files.last().map(|file| file.level).filter(|level| *level > 0);
     let bottom = files.iter().filter(|file| Some(file.level) == deepest && *start <= *file.last);
+    // If the piece includes a file's first key, `compact` can tell from that file whether it has succeeded.
+    let first = bottom.clone().next().map_or(start, |file| start.min(&file.first));
     let end = wanted[wanted.len() - 1].last;
     let mut piece = None;
     let mut bytes = 0;
@@ -243,6 +244,13 @@ mod tests {
         assert_eq!(plan_piece(&bottom(), &wanted, 1000, 1000), span("a0", "b4"));
         assert_eq!(plan_piece(&bottom(), &wanted[3..], 1000, 1000), span("d0", "d2"));
         assert_eq!(plan_piece(&[], &wanted, 0, 1000), span("a1", "d2"));
+    }
+
+    #[test]
+    fn a_wide_file_of_level_0_does_not_widen_a_piece() {
+        let files = Vec::from_iter([file(0, "a0", "e5", 1)].into_iter().chain(bottom()));
+        assert_eq!(plan_piece(&files, &[span("e1", "e2")], 1000, 1000), span("e1", "e2"));
+        assert_eq!(plan_piece(&files, &[span("c", "c1")], 1000, 1000), span("c", "c1"));
     }
 
     #[test]

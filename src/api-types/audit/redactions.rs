@@ -64,7 +64,7 @@ with_filter! {
         /// A human-readable reason. It is stored in the admin audit log, so it must not name the person whose data is
         /// redacted.
         pub reason: Name,
-        /// Let `userId` and `tenant` also match an entry that has the id as a whole string in another field, in any letter case.
+        /// Let `userId`, or else `tenant`, also match an entry that has the id as a whole string in another field, in any letter case.
         #[serde(default)]
         pub mentions: bool,
         /// Only count the entries, and change nothing.

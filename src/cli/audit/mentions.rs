@@ -7,6 +7,7 @@ use chrono::NaiveDate;
 
 use tallykeep_api_types::Redactions;
 use tallykeep_client::Client;
+use tallykeep_primitives::usage;
 
 use super::inventory::list_logs;
 use crate::nodes::Nodes;
@@ -41,8 +42,11 @@ pub(super) async fn report(
     for log_id in (!days.is_empty()).then_some(None).into_iter().chain(named) {
         ids.iter().for_each(|id| errln!("  {}", format_query(nodes, binding, log_id, id)));
     }
+    if binding == usage::BINDING {
+        errln!("These are the bills of the customer with that id, who may be someone else.");
+    }
     errln!(
-        "To redact them, repeat this command with --mentions --binding={}. To keep them, add --accept-mentions.",
+        "To redact them, repeat this command from the start with --mentions --binding={}. To keep them, add --accept-mentions.",
         shell_quote(binding)
     );
     Ok(())

@@ -51,7 +51,7 @@ pub struct Args {
     #[arg(long = "object-id", value_name = "ID", value_parser = parse_segment, group = "which log", requires = "entry", conflicts_with_all = FILTER_ARGS)]
     id: Option<String>,
     /// The binding of the logs. For filters, the default is the one that `/log` writes to.
-    #[arg(long, value_name = "BINDING", value_parser = parse_segment)]
+    #[arg(long, value_name = "BINDING", value_parser = parse_segment, overrides_with = "binding")]
     binding: Option<String>,
     /// Redact the one entry with this id.
     #[arg(long, value_name = "ID", requires_all = ["which log", "binding"], conflicts_with_all = FILTER_ARGS)]
@@ -77,7 +77,7 @@ pub struct Args {
     /// Succeed even if files are missing from the archive, because you have deleted them and all their copies.
     #[arg(long, conflicts_with = "from_ledger")]
     accept_missing: bool,
-    /// Let `--user` and `--tenant` also match entries that have the id as a whole string in another field, in any letter case.
+    /// Let `--user`, or else `--tenant`, also match entries that have the id as a whole string in another field, in any letter case.
     #[arg(long)]
     mentions: bool,
     /// Succeed without checking whether other entries or bindings still mention the user or tenant.
@@ -241,7 +241,8 @@ async fn send_pages(
 /// Repeats `request` as a dry run for mentions, in every binding, and prints what remains. Returns true if the search has
 /// finished without finding any.
 async fn check_mentions(client: &Client, args: &Args, mut request: Value) -> bool {
-    let ids = [&args.conditions.user[..], &args.conditions.tenant].concat();
+    let Conditions { user, tenant, .. } = &args.conditions;
+    let ids = if user.is_empty() { tenant } else { user };
     if ids.is_empty() {
         return true;
     }
@@ -253,7 +254,7 @@ async fn check_mentions(client: &Client, args: &Args, mut request: Value) -> boo
             request["binding"] = json!(binding);
             let found = send_pages(client, args, request.clone(), |_, _| ()).await?;
             if found.redacted + found.held > 0 {
-                mentions::report(client, &args.nodes, &binding, &ids, &found).await?;
+                mentions::report(client, &args.nodes, &binding, ids, &found).await?;
                 is_clean = false;
             }
             if let Some(error) = found.archive_errors.first() {

@@ -99,8 +99,8 @@ pub struct Filter {
     pub excluded_details: BTreeMap<DetailsPath, BTreeSet<Scalar>>,
     /// A text that one of the entry's strings or numbers must contain.
     pub contains: Option<String>,
-    /// The [folded](fold_case) ids that are accepted for each field. One of them must be a whole string of the entry.
-    pub mentioned: Vec<(Field, BTreeSet<String>)>,
+    /// A field, and [folded](fold_case) ids of that kind. One of them must be a whole string of the entry.
+    pub mentioned: Option<(Field, BTreeSet<String>)>,
     /// Whether `contains` ignores case.
     pub ignores_case: bool,
     /// Whether `contains` matches the ids and hashes that the server adds to an entry only as a whole. Their parts are
@@ -131,13 +131,13 @@ impl Filter {
         fields.entry(field).or_default().insert(text);
     }
 
-    /// Lets the accepted users and tenants also match in other fields. The logs have their tenants in `tenant_field`.
+    /// Lets the accepted users also match in other fields or, if there are none, the accepted tenants. Beside a user, a
+    /// tenant only narrows the search. The logs have their tenants in `tenant_field`.
     pub fn include_mentions(&mut self, tenant_field: Field) {
-        for (field, own_field) in [(Field::UserId, Field::UserId), (Field::Tenant, tenant_field)] {
-            if let Some(ids) = self.texts.remove(&field) {
-                self.mentioned.push((own_field, ids.iter().map(|id| fold_case(id)).collect()));
-            }
-        }
+        let fields = [(Field::UserId, Field::UserId), (Field::Tenant, tenant_field)];
+        self.mentioned = fields.into_iter().find_map(|(field, own_field)| {
+            Some((own_field, self.texts.remove(&field)?.iter().map(|id| fold_case(id)).collect()))
+        });
     }
 
     /// Returns all conditions on the indexed fields.
@@ -191,7 +191,7 @@ impl Filter {
         !self.details.is_empty()
             || !self.excluded_details.is_empty()
             || self.contains.is_some()
-            || !self.mentioned.is_empty()
+            || self.mentioned.is_some()
     }
 
     /// Returns true if every entry in the time range matches.
@@ -264,7 +264,7 @@ impl Filter {
         if !self.details.iter().all(&mut has_value) || self.excluded_details.iter().any(has_value) {
             return Ok(false);
         }
-        if !self.mentioned.iter().all(|(field, ids)| mentions_id(body, *field, ids)) {
+        if self.mentioned.as_ref().is_some_and(|(field, ids)| !mentions_id(body, *field, ids)) {
             return Ok(false);
         }
         Ok(self.contains.as_ref().is_none_or(|text| match self.ignores_case {

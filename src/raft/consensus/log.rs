@@ -7,7 +7,6 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, TryStreamExt, stream};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
@@ -330,26 +329,6 @@ impl RaftLogReader<TypeConfig> for Log {
             }
             entries.extend(more);
         }
-    }
-
-    /// Reads the entries to apply in chunks, because after a restart they may be the whole log.
-    async fn entries_stream<RB>(
-        &mut self,
-        range: RB,
-    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
-    where
-        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
-    {
-        let (from, to) = to_half_open(&range);
-        let log = self.clone();
-        let pieces = stream::try_unfold(from, move |next| {
-            let piece = log.read(next, to, APPEND_BYTES_MAX);
-            std::future::ready(piece.map(|piece| {
-                let last = piece.last()?.index();
-                Some((stream::iter(piece.into_iter().map(Ok)), last + 1))
-            }))
-        });
-        pieces.try_flatten()
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {

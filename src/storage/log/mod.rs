@@ -73,7 +73,8 @@ impl Meta {
             Meta::Node => "node",
             Meta::Peers => "peers",
             Meta::SigningKeys => "signing-keys",
-            Meta::Erased => "erased",
+            // The record `erased` of releases up to 0.5.0 may count a failed compaction, so its erasures are repeated.
+            Meta::Erased => "erased-checked",
             Meta::Signed(log) => return [&b"signed/"[..], &log].concat(),
         };
         name.into()

@@ -98,6 +98,8 @@ struct Shared {
     is_flushing: AtomicBool,
     /// Whether the last flush failed. The mutex is held during a flush.
     flush: Mutex<bool>,
+    /// Whether the last flush found the disk full.
+    is_disk_full: AtomicBool,
     /// Whether the state is closing, so that queued flushes are skipped, and no more cells are loaded.
     is_closing: AtomicBool,
     memory: MemoryBudget,
@@ -170,6 +172,7 @@ impl StateStore {
             snapshots: OnceLock::new(),
             is_flushing: AtomicBool::new(false),
             flush: Mutex::new(false),
+            is_disk_full: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             memory,
             options,
@@ -223,6 +226,10 @@ impl StateStorage for StateStore {
             _ => None,
         };
         let reclaimed: Vec<_> = effects.writes.iter().filter_map(is_reclaimed).collect();
+        // Wait without the lock, so that the node can still be read and report its state.
+        if shared.is_disk_full.load(Ordering::Acquire) {
+            run_in_place(|| retry_while_full(|| shared.flush()))?;
+        }
         let due = {
             let mut current = shared.write();
             let membership = membership.or_else(|| current.position().membership.clone());
@@ -547,10 +554,10 @@ impl WriteThroughGuard<'_> {
     fn run_flush<T>(&self, flush: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
         let mut has_failed = self.shared.flush.lock().unwrap_or_else(PoisonError::into_inner);
         let done = flush(&self.db);
-        // This comes first, because a commit that waits for space holds the lock of the state.
-        if done.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull)
-            && let Some(snapshots) = self.shared.snapshots.get()
-        {
+        // This comes first, because a commit may be waiting for space with the lock of the state.
+        let is_full = done.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        self.shared.is_disk_full.store(is_full, Ordering::Release);
+        if is_full && let Some(snapshots) = self.shared.snapshots.get() {
             snapshots.discard_newest();
         }
         match (std::mem::replace(&mut *has_failed, done.is_err()), &done) {
