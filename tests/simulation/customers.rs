@@ -167,6 +167,7 @@ impl BillingClients {
             tasks.spawn(async move {
                 seller.cap_plans().await;
                 seller.remove_own_cap().await;
+                seller.check_own_limit().await;
                 Vec::new()
             });
         }
@@ -293,8 +294,7 @@ impl Client {
         lock(&self.world.billing).overage_cap = Some(cap);
     }
 
-    /// Removes a customer's own cap, which must leave the cap of its plan in place. The request needs the newest version, so
-    /// it is retried throughout the upgrade.
+    /// Removes a customer's own cap, which must leave the cap of its plan in place.
     async fn remove_own_cap(&mut self) {
         let terms = json!({"type": POLICY, "identifier": CUSTOMERS[1].name, "removeCaps": [LIMIT]});
         let change = serde_json::from_value(terms).expect("the terms are valid");
@@ -303,9 +303,21 @@ impl Client {
         if matches!(outcome, Outcome::Rejected(_)) {
             self.report_unexpected("the removal of a cap", &outcome);
         }
+    }
+
+    /// Sends a check with its own limit under the metered policy, which must reject it. The request needs the newest version,
+    /// so it is retried throughout the upgrade.
+    async fn check_own_limit(&mut self) {
+        let limit: Limit = "5/1h".parse().expect("the limit is valid");
+        let limits = CheckLimits::OwnUnlessMetered(limit.into(), POLICY.to_owned());
+        let check = Check { limits, ..CUSTOMERS[1].check(1) };
+        let outcome = self.send_until_resolved(Operation::Check(check)).await;
+        if outcome != Outcome::Rejected(Rejection::MeteredPolicy) {
+            self.report_unexpected("a check with its own limit", &outcome);
+        }
         if *lock(&self.world.switch) != Switch::Proposed {
-            self.world
-                .violate(versions::INVARIANT, "a cap is removed before the switch".to_owned());
+            let details = "a strict check is decided before the switch".to_owned();
+            self.world.violate(versions::INVARIANT, details);
         }
     }
 

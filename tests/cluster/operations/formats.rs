@@ -103,7 +103,7 @@ async fn assert_rejected(dir: &Path, arguments: &[&str]) {
     let before = read_tree(dir);
     let (code, _, stderr) = run(arguments).output().await;
     assert!(code.is_some_and(|code| code != 0), "{arguments:?}: {stderr}");
-    let advice = "`tallykeep export` with the old program, then `tallykeep import`";
+    let advice = "`tallykeep export entries.ndjson` with the old program";
     assert!(stderr.contains(advice), "{arguments:?}: {stderr}");
     assert!(read_tree(dir) == before, "{arguments:?} has changed a file");
 }

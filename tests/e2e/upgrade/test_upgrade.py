@@ -231,11 +231,11 @@ def exercise_rules(site, type, node):
     daily = f"check acme --type daily-{type} --limit 1/year,timezone=Europe/"
     run(f"{daily}Berlin")
     second = run(f"{daily}Paris", codes=(0, 1))
-    entries = json.loads(run(f"query --binding tallykeep.usage --type {type} --json").stdout)
+    entries = run(f"query --binding tallykeep.usage --type {type} --json").stdout.splitlines()
     return {
         "is_unreserved_limit_billed": commit.returncode == 0,
         "is_day_continued": second.returncode == 1,
-        "actions": [entry["action"] for entry in entries["entries"]],
+        "actions": [json.loads(entry)["action"] for entry in entries],
     }
 
 
@@ -278,8 +278,10 @@ def upgrade_for_good(site, load):
     for nodes, reason in [(VOTERS, f"runs {OLD.number}"), ([STANDBY], "sets version_max")]:
         install(site, load, NEW, nodes)
         assert site.read_versions() == {site.old_version}
-        assert f"waits for node {STANDBY}, which {reason}" in site.run(OLD, STATUS).stdout
-        assert site.run(NEW, STATUS).stdout.count("#upgrade_unfinished") == 1
+        for release in (OLD, NEW):
+            assert site.run(release, STATUS).stdout.count("#upgrade_unfinished") == 1
+        findings = json.loads(site.fetch(1, "/admin/cluster"))["findings"]
+        assert f"waits for node {STANDBY}, which {reason}" in str(findings)
     site.remove_version_max(STANDBY)
     install(site, load, NEW, [STANDBY])
     wait_for("the cluster has switched", lambda: site.read_versions() == {site.old_version + 1})
