@@ -8,6 +8,7 @@ use chrono::NaiveDate;
 use tallykeep_api_types::Redactions;
 use tallykeep_client::Client;
 use tallykeep_primitives::usage;
+use tallykeep_tlog::Origin;
 
 use super::inventory::list_logs;
 use crate::nodes::Nodes;
@@ -32,11 +33,16 @@ pub(super) async fn report(
         sanitize(binding),
         sanitize(&names)
     );
-    let is_date = |name: &str| name.parse::<NaiveDate>().is_ok_and(|date| date.to_string() == name);
+    let is_daily = |title: &str| {
+        binding == usage::BINDING
+            || title.parse::<NaiveDate>().is_ok_and(|it| it.to_string() == title)
+    };
     let (days, titles): (HashSet<&str>, _) =
-        found.logs.iter().map(|it| &*it.log).partition(|title| is_date(title));
+        found.logs.iter().map(|it| &*it.log).partition(|title| is_daily(title));
     let mut named = if titles.is_empty() { Vec::new() } else { list_logs(client, binding).await? };
-    named.retain(|log| titles.contains(&**log.name.as_ref().unwrap_or(&log.id)));
+    named.retain(|log| {
+        titles.contains(&*log.name.as_deref().map_or(log.id.clone(), Origin::encode_title))
+    });
     // The admin audit log may record a query's path, so that must not have the log's name, which may be the user's.
     let named = named.iter().map(|log| Some(&*log.id));
     for log_id in (!days.is_empty()).then_some(None).into_iter().chain(named) {

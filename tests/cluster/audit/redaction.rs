@@ -136,7 +136,7 @@ async fn redaction_reports_the_remaining_mentions_of_a_user_and_can_erase_them_b
     api.log(1, entry(user).to_string()).await;
     api.log(1, entry(&user.to_uppercase()).to_string()).await;
     api.log(1, mention(&format!("{user} paid with 4111111111111111."))).await;
-    api.log_at(1, "/do/AUDIT_LOGGER/name/neil/log", mention(user)).await;
+    api.log_at(1, "/do/AUDIT_LOGGER/name/neil%20o/log", mention(user)).await;
 
     for redacted in [1, 0] {
         let (code, output) = redact(&cluster, &format!("--user {user} --yes")).await;
@@ -187,6 +187,7 @@ async fn redaction_fails_while_a_usage_log_names_the_tenant_and_usage_then_warns
     let (code, output) = redact(&cluster, "--tenant 42 --yes").await;
     assert!(code == Some(1) && output.contains("1 entries of tallykeep.usage still"), "{output}");
     assert!(!output.contains("of AUDIT_LOGGER"), "{output}");
+    assert!(output.contains("--binding=tallykeep.usage --contains=42"), "{output}");
     assert_eq!(cluster.command("usage").await.2, "");
 
     let (code, output) =
