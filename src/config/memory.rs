@@ -90,7 +90,8 @@ mod tests {
     use crate::bounds::MEMORY_BYTES_MAX;
 
     fn settings() -> Settings {
-        Settings::for_development("data".into(), "127.0.0.1:7001".parse().unwrap())
+        let settings = Settings::for_development("data".into(), "127.0.0.1:7001".parse().unwrap());
+        Settings { snapshot_log_bytes: None, ..settings }
     }
 
     fn within_mib(settings: &Settings, mib: usize) -> MemoryPlan {

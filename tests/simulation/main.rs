@@ -93,7 +93,7 @@ fn assert_detected(planted: &str, first_seed: u64) -> many::SeedResult {
 
 #[test]
 fn simulation_detects_planted_bug_that_acknowledges_writes_before_fsync() {
-    assert_detected("ack-before-sync", 57);
+    assert_detected("ack-before-sync", 61);
 }
 
 #[test]
