@@ -30,8 +30,8 @@ struct Count {
     window_ms: u64,
     /// Units that a token bucket refills per ms; 0 for a fixed window.
     rate: u64,
-    /// The hash of the limit's name, by which a reset finds the count.
-    name: u64,
+    /// The hash of the limit's name, by which a reset finds the count. `None` if it is metered, and so never reset.
+    name: Option<u64>,
 }
 
 impl Count {
@@ -119,7 +119,7 @@ impl Counts {
         let mut zones = Vec::new();
         for (position, (check, limits)) in checks.iter().enumerate() {
             let owner = self.hasher.hash_one((check.type_, &*check.identifier));
-            for limit in limits.iter().filter(|one| !one.soft && !one.metered) {
+            for limit in limits.iter().filter(|one| !one.soft && check.cost.consults(one, limits)) {
                 let (algorithm, length_ms, period, zone, anchor) = limit.window();
                 let window = (check.type_, &limit.name, algorithm, length_ms, period, anchor);
                 let zone_index = find_zone_index(&mut zones, (owner, window), zone);
@@ -158,6 +158,12 @@ impl Counts {
         if let Some(hold) = self.reservations.remove(id) {
             self.correct(hold.charges, actual, now_ms);
         }
+    }
+
+    /// Returns the names of the metered limits in which a reservation is counted.
+    pub(crate) fn list_metered(&self, id: &str) -> Vec<String> {
+        let charges = self.reservations.get(id).into_iter().flat_map(|hold| &hold.charges);
+        charges.filter(|one| one.limit.metered).filter_map(|one| one.limit.name.clone()).collect()
     }
 
     fn correct(&mut self, charges: Vec<LimitCharge>, actual: Option<&Cost>, now_ms: u64) {
@@ -204,14 +210,16 @@ impl Counts {
     pub(crate) fn reset(&mut self, type_: Option<&str>, identifier: &str, limit: Option<&str>) {
         let owner = self.hasher.hash_one((type_, identifier));
         let name = self.hasher.hash_one(limit);
-        let is_reset = |_: &Key, count: &mut Count| limit.is_none() || count.name == name;
+        let is_reset = |_: &Key, count: &mut Count| {
+            count.name.is_some_and(|own| limit.is_none() || own == name)
+        };
         self.own.extract_if((owner, 0)..=(owner, u64::MAX), is_reset).for_each(drop);
     }
 
     /// Returns the count of `key` at `now_ms`. A new count starts as a copy of the shared count, which may include this
     /// key's requests.
     fn count(&self, key: Key, limit: &Limit, window_ms: u64, now_ms: u64) -> Count {
-        let name = self.hasher.hash_one(limit.name.as_deref());
+        let name = (!limit.metered).then(|| self.hasher.hash_one(limit.name.as_deref()));
         let stored = [self.own.get(&key), self.shared.get(&shared_key(key))];
         match stored.into_iter().flatten().find(|count| count.is_live(now_ms)) {
             None => Count { used: 0, since_ms: now_ms, window_ms, rate: refill_rate(limit), name },

@@ -162,7 +162,8 @@ impl Settlement {
     fn apply(&self, calls: &Calls, key: &str, bills: &[Bill]) -> Result<Vec<Usage>> {
         let stated =
             if self.action == Action::Release { Some(Cost::All(0)) } else { self.cost.clone() };
-        let actual = self.compute_actual_cost(stated.clone());
+        let metered = calls.local.counts().list_metered(key);
+        let actual = self.compute_actual_cost(stated.clone(), &metered);
         // The handle is gone, so even a commit that is rejected must free the slot.
         calls.local.counts().settle(key, actual.as_ref(), calls.local.now_ms());
         stated.iter().try_for_each(|stated| self.validate_locally(stated))?;
@@ -221,15 +222,17 @@ impl Settlement {
     }
 
     /// Returns the cost that the settlement counts (rule 13 of `counting.md`).
-    fn compute_actual_cost(&self, stated: Option<Cost>) -> Option<Cost> {
+    fn compute_actual_cost(&self, stated: Option<Cost>, metered: &[String]) -> Option<Cost> {
         let mut named = Vec::new();
         for estimate in &self.reserved {
             if let Cost::ByName(costs) = &estimate.cost {
                 named.extend(costs.keys());
             }
         }
-        let to_work_cost =
-            |amount| Cost::ByName(named.iter().map(|&name| (name.clone(), amount)).collect());
+        let to_work_cost = |amount| {
+            let names = named.iter().copied().chain(metered);
+            Cost::ByName(names.map(|name| (name.clone(), amount)).collect())
+        };
         match stated {
             Some(Cost::All(amount @ 1..)) if !named.is_empty() => Some(to_work_cost(amount)),
             _ if self.action == Action::CommitFailed => {
