@@ -297,7 +297,7 @@ def test_blocked_identifier_is_denied_without_waiting_even_with_limits_in_the_re
     client: Any, cluster: InstalledCluster, type: str
 ) -> None:
     client.change_terms("a", type, block={})
-    put_policy(cluster, type, {"limits": [MINUTE], "confirm": True})
+    put_policy(cluster, type, {"limits": [MINUTE]})
     decision = client.check("a", type, requests=1, window_ms=HOUR_MS, wait_s=3600)
     assert (bool(decision), decision.reason, decision.retry_after_s) == (False, "blocked", None)
 
