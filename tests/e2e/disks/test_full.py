@@ -116,6 +116,8 @@ def test_erasure_without_room_says_what_it_needs_and_ends_once_it_has_it(tmp_pat
     data = tmp_path / "data1"
     with start_cluster(tmp_path, 1, 20 * MB) as cluster:
         import_days(cluster, 1, 4_000)
+        # An erasure replaces the snapshot, so that the next one cannot gain room from that.
+        assert run(cluster, "redact --contains 0-000001 --reason request --yes").returncode == 0
         page = json.loads(
             run(cluster, f"export --user {USER} --format ndjson").stdout.split("\n")[0]
         )
