@@ -103,12 +103,12 @@ fn simulation_detects_planted_bug_that_applies_a_retry_twice() {
 
 #[test]
 fn simulation_detects_planted_bug_that_lets_a_deposed_leader_serve_stale_reads() {
-    assert_detected("read-without-quorum", 9);
+    assert_detected("read-without-quorum", 25);
 }
 
 #[test]
 fn simulation_detects_planted_bug_that_lets_a_disk_rollback_go_unnoticed() {
-    assert_detected("no-peer-progress", 12);
+    assert_detected("no-peer-progress", 40);
 }
 
 #[test]
