@@ -28,7 +28,7 @@
 //!    sync that succeeds would prove nothing.
 //! 3. The log has no gaps: its entries run from the one after the last purged entry to the last one. Each has a
 //!    checksum of its index and contents. A log that has lost synced entries is rejected at startup (`log/synced.rs`).
-//! 4. The state on disk is always the state after some log entry. RocksDB flushes all tables together, only on request,
+//! 4. The state on disk is always the state after some log entry. RocksDB flushes all tables together,
 //!    and only while it contains all effects of an entry and that entry's position (`state/current.rs`). A state that
 //!    lacks some effects is marked as partial, and rejected.
 //! 5. The log is never purged past the flushed state ([`Flushed`]). So a crash loses only effects whose entries are

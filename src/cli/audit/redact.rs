@@ -232,6 +232,7 @@ async fn send_pages(
         args.remove_accepted(&mut page.archive_errors);
         let known = total.archive_errors.len();
         total = add_page(total, page);
+        // `add_page` puts the page's errors first.
         on_page(&total, &total.archive_errors[..total.archive_errors.len() - known]);
         let Some(cursor) = &total.cursor else { return Ok(total) };
         request["cursor"] = json!(cursor);

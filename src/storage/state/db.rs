@@ -260,7 +260,7 @@ impl StateDb {
         self.may_flush_itself.load(Ordering::Acquire)
     }
 
-    /// Raises the size of every memtable so far that RocksDB never flushes by itself. Stops early if `is_cancelled`.
+    /// Raises every memtable's limit to [`MEMTABLE_BYTES_MAX`], which is never reached. Stops early if `is_cancelled`.
     ///
     /// The database is not opened with that size, because after a full disk RocksDB resumes only when as much space is
     /// free as the largest memtable was given at the start (`SstFileManagerImpl::ClearError`).

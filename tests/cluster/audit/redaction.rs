@@ -73,6 +73,7 @@ async fn redaction_by_user_id_erases_the_matching_entries_from_all_audit_logs() 
         json!({"userId": null, "type": "login"}),
         json!({"userId": USER, "log": null}),
         json!({"userid": USER, "type": "login"}),
+        json!({"contains": USER, "mentions": true}),
     ] {
         let mut body = filter;
         body["reason"] = json!("a mistake");

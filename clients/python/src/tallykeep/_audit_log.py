@@ -211,7 +211,7 @@ class AuditLog:
             _block_if_forked(pid)
             if not error.retryable:
                 raise
-            # The lines are written on this thread, because so many would stall the loop's checks.
+            # This thread writes the pending lines. On the event loop, they would delay checks.
             if not self._begin_outage() or not self._retry(error):
                 raise
             time.sleep(_reports.RESEND_PAUSE_S)

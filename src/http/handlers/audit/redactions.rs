@@ -107,6 +107,9 @@ pub(crate) async fn redact_matching(api: ClientApi, body: Payload) -> HttpResult
         // The `userId` of a usage log is the customer, who may be a tenant.
         let is_usage = binding.namespace.id() == usage_log::NAMESPACE;
         filter.include_mentions(if is_usage { Field::UserId } else { Field::Tenant });
+        if filter.mentioned.is_none() {
+            return Err(Error::invalid_field("mentions: only allowed with userId or tenant").into());
+        }
     }
     what["reason"] = json!(new.reason);
     what["dryRun"] = json!(new.dry_run);
