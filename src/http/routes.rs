@@ -141,7 +141,7 @@ fn build_route_table() -> Vec<Entry> {
         get("/usage", READ_OR_BILLING, usage::list_usage).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("usage", "Show the metered usage of identifiers, by period", operations::describe_usage),
         get("/grants", READ_OR_BILLING, grants::list).object_class(RateLimiter).handler_checks_prefixes()
-            .openapi_doc("grants", "List outstanding prepaid credits", operations::describe_grants),
+            .openapi_doc("grants", "List outstanding prepaid credits, or those of a month", operations::describe_grants),
         post("/grants", BILLING, grants::create).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("createGrant", "Grant prepaid credits",
                 |it| it.strict_request_body::<api::NewGrant>().response_body::<Grant>().error_statuses(&[409])),

@@ -55,6 +55,8 @@ pub const TICK_SHARDS_MAX: usize = 32;
 pub const REMOVE_EXTENTS_MAX: usize = 256;
 /// Maximum number of expiries that a feed stores separately; see [`crate::audit::feed::Expiries`].
 pub const FEED_EXPIRIES_MAX: usize = 64;
+/// An import cannot begin another [run](crate::object::Run) in a shard that has this many. A search by time visits each run.
+pub const RUNS_MAX: usize = 256;
 /// Maximum number of counters that one identifier can have at a time.
 pub const COUNTS_MAX: usize = 32;
 /// Maximum number of an identifier's grants for one limit that have a balance. Every check of the identifier reads them.

@@ -3,7 +3,7 @@
 //!
 //! | table | key | bytes |
 //! |---|---|---|
-//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"billing"`, `"policies"`, `"reservations"`, `"signers"`, `"schedule"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
+//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"billing"`, `"months"`, `"policies"`, `"reservations"`, `"signers"`, `"schedule"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
 //! | register (plan) | `"plan/"` ‖ policy's number ‖ name | 5 + 8 + n |
 //! | register (terms) | `"terms/"` ‖ policy's number ‖ identifier | 6 + 8 + n |
@@ -25,6 +25,8 @@
 //! | alarm (task) | `5` ‖ due ms ‖ task ‖ key of its row | 1 + 8 + 1 + n |
 //! | billing (closed period) | `0` ‖ hash of the account and the limit's name ‖ inverted start | 1 + 16 + 8 |
 //! | billing (finished grant) | `1` ‖ hash of the account and the id | 1 + 16 |
+//! | billing (a grant's history) | `2` ‖ hash of the account ‖ creation ms ‖ id | 1 + 16 + 8 + n |
+//! | billing (marker of an account with histories) | the account's key | 8 + 8 + 8 + n |
 //! | key | idempotency key | 16 |
 //! | reservation | id, which begins with when it expires | 16 |
 //! | entry, overflow filter | shard ‖ sequence | 8 + 8 |
@@ -69,6 +71,8 @@ pub const KEYS: &[u8] = b"keys";
 const CLIENT: &[u8] = b"keys/";
 /// The key of the row with the state that all accounts share.
 pub const BILLING: &[u8] = b"billing";
+/// The key of the row with the bounds of the months for which the changes of grants are known. Absent while all are.
+pub const MONTHS: &[u8] = b"months";
 /// The key prefix of the accounts, in the table of cells.
 const ACCOUNT: &[u8] = b"accounts";
 /// The key of the row with the policies' totals. Absent until a policy is stored or removed.
@@ -181,6 +185,11 @@ pub fn type_totals_key(namespace: NamespaceId, type_: &str) -> Vec<u8> {
     [&b"type/"[..], &namespace.0, &type_hash(type_).to_be_bytes()].concat()
 }
 
+/// Returns the key range of the totals of all types.
+pub fn type_totals_range() -> (Vec<u8>, Vec<u8>) {
+    (b"type/".to_vec(), b"type0".to_vec())
+}
+
 /// Returns the key of a closed period of the account with the key `account`. The start is inverted, so that a forward scan
 /// finds the last period that began by a given time.
 pub fn period_key(account: &[u8], limit: &str, start_ms: u64) -> Vec<u8> {
@@ -196,6 +205,24 @@ pub fn statement_key(account: &[u8], limit: &str, start_ms: u64) -> String {
 /// Returns the key of a finished grant of the account with the key `account`.
 pub fn grant_key(account: &[u8], id: &str) -> Vec<u8> {
     [&[1], &hash_name(account, id)[..]].concat()
+}
+
+/// Returns the key range of all finished grants.
+pub fn grant_range() -> (Vec<u8>, Vec<u8>) {
+    (vec![1], vec![2])
+}
+
+/// Returns the key of a grant's history in the account with the key `account`. An id can be used again after the usage retention.
+pub fn history_key(account: &[u8], id: &str, created_ms: u64) -> Vec<u8> {
+    [&history_range(account).0[..], &created_ms.to_be_bytes(), id.as_bytes()].concat()
+}
+
+/// Returns the key range of the histories of all grants in the account with the key `account`.
+pub fn history_range(account: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    let prefix = [&[2], &hash_name(account, "")[..]].concat();
+    // No byte of an id is 0xff.
+    let end = [&prefix[..], &[0xff; 9]].concat();
+    (prefix, end)
 }
 
 /// Hashes an account's key and a name, so that rows that outlive the account do not contain its identifier.

@@ -152,7 +152,7 @@ impl ObjectState {
 }
 
 /// An audit shard: entries with consecutive sequence numbers. Their timestamps decrease only where the clock was set
-/// back.
+/// back, or earlier entries were imported.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
     /// The number in the keys of the shard's entries. Numbers are never reused.
@@ -183,12 +183,11 @@ pub struct Shard {
     pub unrecorded: Option<PendingHead>,
     /// The Merkle tree of all entries ever added to the shard. An entry's leaf index is its sequence number.
     pub tree: Frontier,
-    /// The entries whose timestamp is earlier than that of the previous entry, in order. There is at most one for each
-    /// time that the clock was set back.
+    /// The entries that sort before the previous entry, in order.
     pub steps_back: Vec<TimeRegression>,
 }
 
-/// An entry with an earlier time than the one before it.
+/// An entry with an earlier time than the one before it, or an imported entry with the same time and a lower id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeRegression {
     /// The entry's sequence number.
@@ -214,7 +213,7 @@ pub struct Run {
 
 impl Shard {
     /// Splits the unexpired entries into runs, within which timestamps never decrease, and returns them in order. There
-    /// is a single run unless the clock was set back.
+    /// is a single run unless the clock was set back, or earlier entries were imported.
     pub fn sorted_runs(&self) -> impl Iterator<Item = Run> {
         let steps = || self.steps_back.iter().filter(|step| step.sequence > self.first_sequence);
         let starts = steps().map(|step| (step.sequence, step.to_ms));

@@ -362,7 +362,7 @@ pub enum Rejection {
     KeyReused,
     /// The client has reached its limit of stored outcomes for idempotency keys.
     KeysFull,
-    /// An imported entry sorts before the last entry of its shard, and the shard does not contain it.
+    /// An imported entry sorts before the last entry of its shard, and the shard cannot have another run.
     ImportOrder,
     /// The shard has another entry with the same id and time as an imported one.
     ImportConflict,

@@ -6,6 +6,7 @@ use serde_json::json;
 
 use tallykeep_primitives::bounded::{Integer, Name, Requests, TimeMs};
 use tallykeep_primitives::bounds::REQUESTS_MAX;
+use tallykeep_primitives::month::Month;
 use tallykeep_primitives::present::NotNull;
 use tallykeep_primitives::spreadsheet::Cell;
 use tallykeep_primitives::time::format_millis;
@@ -157,4 +158,74 @@ impl IdentifierGrant {
         row.push(Cell::text(grant.expires_time.map(format_millis).unwrap_or_default()));
         row
     }
+}
+
+/// A page of the grants that had credits or changed in a calendar month.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct MonthGrants {
+    /// The month, in UTC.
+    pub month: Month,
+    /// Whether the figures can still change, because the month's end is not confirmed or its expiries are not applied.
+    pub provisional: bool,
+    /// The grants. Those of one type and identifier are on the same page, in the order of their creation.
+    pub grants: Vec<MonthGrant>,
+    /// The cursor for the next page, if there may be more grants. A page may be short or empty and still have a cursor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+}
+
+/// A grant's credits in a calendar month.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"month": "2026-12", "type": "api", "identifier": "acme", "limit": "tokens", "id": "pi_3Nx",
+    "opening": 5000, "granted": 0, "returned": 20, "used": 1820, "expired": 0, "revoked": 0, "closing": 3200,
+    "createdTime": 1_795_441_800_000_u64, "expiresTime": null, "provisional": false}))]
+pub struct MonthGrant {
+    /// The month, in UTC.
+    pub month: Month,
+    /// The policy's type.
+    pub r#type: String,
+    /// The identifier.
+    pub identifier: String,
+    /// The limit's name.
+    pub limit: String,
+    /// The grant's id.
+    pub id: String,
+    /// The grant's balances and their changes.
+    #[serde(flatten)]
+    pub credits: Credits,
+    /// When the grant was created, in ms since the Unix epoch.
+    pub created_time: u64,
+    /// When the balance expires, in ms since the Unix epoch; null if it never does.
+    pub expires_time: Option<u64>,
+    /// Whether the figures can still change.
+    pub provisional: bool,
+}
+
+impl MonthGrant {
+    /// The column names for [`Self::to_row`], separated by commas.
+    pub const COLUMNS: &str = "month,type,identifier,limit,id,opening,granted,returned,used,expired,revoked,closing,\
+        createdTime,expiresTime,provisional";
+
+    /// Formats the credits as a table row.
+    pub fn to_row(&self) -> Vec<Cell<'_>> {
+        let Credits { opening, granted, returned, used, expired, revoked, closing } = self.credits;
+        let mut row = vec![Cell::text(self.month.to_string())];
+        row.extend([&self.r#type, &self.identifier, &self.limit, &self.id].map(Cell::text));
+        row.extend([opening, granted, returned, used, expired, revoked, closing].map(Cell::number));
+        row.push(Cell::text(format_millis(self.created_time)));
+        row.push(Cell::text(self.expires_time.map(format_millis).unwrap_or_default()));
+        row.push(Cell::text(self.provisional.to_string()));
+        row
+    }
+}
+
+/// A page of grants: their present state, or with `month` their credits in that month.
+#[derive(JsonSchema)]
+#[serde(untagged)]
+pub enum GrantsPage {
+    /// The response to a request with `month`.
+    Month(MonthGrants),
+    /// The response to any other request.
+    Present(Grants),
 }

@@ -246,14 +246,15 @@ impl Records {
     /// some entries of the first head had already expired.
     fn check_log_not_held(
         &self,
-        mut heads: &[(EventTime, Head)],
+        heads: &[(EventTime, Head)],
         mut is_trimmed: bool,
         (index, event): (u64, u64),
     ) -> Result<(), String> {
-        // Between two steps back of the clock, a log is sorted by time.
-        for end in self.clock_rollbacks.iter().map(|(event, ..)| *event).chain([u64::MAX]) {
-            let (run, rest) = heads.split_at(heads.partition_point(|(at, _)| at.event < end));
-            heads = rest;
+        // A log consists of runs that are sorted by time, and no head spans two of them.
+        let is_sorted = |(_, head): &(_, Head), (_, next): &(_, Head)| {
+            next.first_time.is_none_or(|first_ms| head.last_time <= first_ms)
+        };
+        for run in heads.chunk_by(is_sorted) {
             let (Some((_, first)), Some((_, last))) = (run.first(), run.last()) else { continue };
             let is_cut = std::mem::take(&mut is_trimmed);
             let first_ms = match first.first_time {

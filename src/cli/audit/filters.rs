@@ -44,7 +44,7 @@ pub(crate) struct Conditions {
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     contains: Option<String>,
     /// Ignore case in `--contains`.
-    #[arg(long, requires = "contains")]
+    #[arg(long)]
     ignore_case: bool,
     /// Match only entries with this value in their details or additional fields, such as `order.status=paid`.
     ///
@@ -182,7 +182,7 @@ impl Conditions {
             tenant: to_list(&self.tenant),
             written_by: to_list(&self.written_by),
             contains: self.contains.clone(),
-            ignore_case: self.ignore_case,
+            ignore_case: self.ignore_case && self.contains.is_some(),
             details: group_details(&self.detail, "--"),
             ..Filter::default()
         }

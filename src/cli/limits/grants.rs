@@ -2,10 +2,11 @@
 
 use std::process::ExitCode;
 
-use tallykeep_api_types::{Grants, IdentifierGrant, NewGrant, Revocation};
+use tallykeep_api_types::{Grants, IdentifierGrant, MonthGrant, MonthGrants, NewGrant, Revocation};
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounded::{Integer, Name, Requests, TimeMs};
 use tallykeep_primitives::bounds::{REQUESTS_MAX, USAGE_LIMIT_MAX};
+use tallykeep_primitives::month::Month;
 use tallykeep_primitives::spreadsheet::Cell;
 use tallykeep_primitives::usage::Grant;
 
@@ -57,7 +58,7 @@ enum Command {
         #[arg(long = "expires-at", visible_alias = "expires-in", value_name = "TIME", value_parser = time::parse_future)]
         expires: Option<time::Time>,
     },
-    /// List the grants that have credits left, in the order in which each identifier spends them.
+    /// List the grants that have credits left, in the order in which each identifier spends them, or the credits of a month.
     List(List),
     /// Revoke a grant, wholly or in part. Credits that were already used cannot be removed.
     Revoke {
@@ -80,6 +81,9 @@ struct List {
     r#type: Option<String>,
     /// Show only this identifier.
     identifier: Option<String>,
+    /// Show each grant's opening and closing balance and its changes in this calendar month in UTC, such as `2026-12`.
+    #[arg(long, value_name = "MONTH")]
+    month: Option<Month>,
     /// The output format.
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
@@ -130,6 +134,9 @@ async fn print_list(client: &Client, list: &List, args: &Args) -> Result<ExitCod
         ("type", list.r#type.clone()),
         ("identifier", list.identifier.clone()),
     ]);
+    if let Some(month) = list.month {
+        return print_month(client, first.parameter("month", month), list, args.json).await;
+    }
     let (columns, to_row): (_, fn(&IdentifierGrant) -> Vec<Cell<'_>>) = match list.format {
         Format::Table if list.identifier.is_some() => {
             (HEADING.to_vec(), |one| to_cells(&one.grant).map(Cell::text).into())
@@ -148,6 +155,42 @@ async fn print_list(client: &Client, list: &List, args: &Args) -> Result<ExitCod
             let header = header.take().map(|names| names.map(Cell::text).collect());
             let rows = header.into_iter().chain(page.grants.iter().map(to_row));
             list.format.format_page(list.csv, &mut table, &page.grants, rows)
+        };
+        if !terminal::print(&text)? {
+            break;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints each grant's credits in a month, page by page.
+async fn print_month(
+    client: &Client,
+    first: Request,
+    list: &List,
+    is_json: bool,
+) -> Result<ExitCode, Error> {
+    let is_table = list.format == Format::Table;
+    let mut table = Table::default();
+    let mut pager = Pager::new(first);
+    let mut is_first = true;
+    while let Some(response) = pager.fetch(client).await? {
+        let page: MonthGrants = response.json()?;
+        if is_first && page.provisional {
+            errln!("note: {} is provisional, and its figures can still change", page.month);
+        }
+        let names = MonthGrant::COLUMNS.split(',');
+        let names = names.map(|name| if is_table { name.to_uppercase() } else { name.to_owned() });
+        let header = std::mem::take(&mut is_first).then(|| names.map(Cell::text).collect());
+        let mut rows =
+            Vec::from_iter(header.into_iter().chain(page.grants.iter().map(MonthGrant::to_row)));
+        if is_table {
+            // The month, the grant's times and the status would not fit into a terminal.
+            rows.iter_mut().for_each(|row| *row = row.drain(1..row.len() - 3).collect());
+        }
+        let text = match is_json {
+            true => (to_json(&page) + "\n").into_bytes(),
+            false => list.format.format_page(list.csv, &mut table, &page.grants, rows.into_iter()),
         };
         if !terminal::print(&text)? {
             break;

@@ -22,6 +22,7 @@ use tallykeep_primitives::bounds::{
     TOP_LIMIT_MAX, USAGE_LIMIT_MAX,
 };
 use tallykeep_primitives::error::{Code, Error, Result, reword_serde_error};
+use tallykeep_primitives::month::Month;
 use tallykeep_query::{Comparison, Filter, Order};
 
 use super::error::Problem;
@@ -126,6 +127,8 @@ parameters! {
         r#type: Option<Name>,
         /// Only this identifier.
         identifier: Option<Name>,
+        /// List each grant's credits in this calendar month in UTC, such as `2026-12`, instead of the grants with credits left.
+        month: Option<Month>,
         /// The default is `json`. `csv` returns all grants, and is not allowed with `limit` or `cursor`.
         format: Option<ListFormat>,
         /// In CSV, cells that a spreadsheet would run get an apostrophe, unless this is `none`.
@@ -475,7 +478,7 @@ pub(crate) fn parse_export(text: &str) -> Result<ExportParameters> {
         filter.excluded_details = json::parse_excluded_details(details.as_bytes())?;
     }
     filter.contains = options.contains;
-    filter.ignores_case = options.ignore_case;
+    filter.ignores_case = options.ignore_case && filter.contains.is_some();
     filter.validate()?;
     Ok(ExportParameters { format, filter, reads_archive: options.archive })
 }

@@ -166,8 +166,8 @@ pub(crate) fn describe_usage(operation: Operation<'_>) -> Operation<'_> {
 pub(crate) fn describe_grants(operation: Operation<'_>) -> Operation<'_> {
     operation
         .description("A token that is restricted to name prefixes gets only the grants of the identifiers that it allows.")
-        .response_body::<api::Grants>()
-        .text_response("text/csv", "All grants that have credits left, with a header line.")
+        .response_body::<api::GrantsPage>()
+        .text_response("text/csv", "All grants of the list, with a header line.")
 }
 
 pub(crate) fn describe_top_limiters(operation: Operation<'_>) -> Operation<'_> {

@@ -153,7 +153,7 @@ impl Deltas {
 impl Serialize for Deltas {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let pairs = self.0.iter().zip([&0].into_iter().chain(&self.0));
-        // Timestamps decrease where the clock was set back.
+        // Timestamps decrease between runs.
         serializer.collect_seq(pairs.map(|(number, previous)| number.wrapping_sub(*previous)))
     }
 }

@@ -161,8 +161,9 @@ mod tests {
             let quotas = [(namespace.id(), Quota { object_max_bytes, objects_max, exempt: None })];
             let settings =
                 Settings { retention_ms: 4 * DAY_MS, quotas: quotas.into(), ..Settings::default() };
+            let raise = Command::Raise { version: crate::VERSION_MAX };
             let configure = Command::Configure { settings, revision: None };
-            apply(&mut rows, Group::outside_session(vec![Command::OpenSession { node: 1 }, configure]));
+            apply(&mut rows, Group::outside_session(vec![Command::OpenSession { node: 1 }, configure, raise]));
             let mut sequence = 0;
             let mut apply = |rows: &mut Memory, import| {
                 sequence += 1;

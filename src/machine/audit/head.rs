@@ -4,7 +4,7 @@
 //! Invariants:
 //! - A shard that has changed since its last head has one alarm, with the steady time of the first change. The leader
 //!   decides when to record the head ([`Operation::RecordHeads`](crate::Operation::RecordHeads)).
-//! - No head spans a new legal hold, a change of the retention, or a backward step of the clock. So a verifier can
+//! - No head spans a new legal hold, a change of the retention, or two runs of a shard. So a verifier can
 //!   determine under which rules entries expired, and the timestamps within a head are in order.
 //! - A shard has one row for each of its sizes recorded in the ledger ([`keys::head_key`]).
 

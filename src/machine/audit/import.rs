@@ -1,8 +1,8 @@
 //! Imports entries with their original ids and timestamps into the shards of their days.
 //!
-//! A shard is sorted by time and has dense sequence numbers, so an entry can only be appended. Within a millisecond,
-//! entries are sorted by id, as live entries are. So a client must send the entries of a day in that order. An entry
-//! that sorts before the shard's last entry is looked up instead, so that sending entries twice changes nothing.
+//! A shard has dense sequence numbers, so an entry can only be appended. It consists of [runs](Shard::sorted_runs) that
+//! are sorted by time and id. An entry that sorts before the shard's last one begins a new run, so a client should sort its
+//! entries. Each entry is first looked up in all runs, so that sending entries twice changes nothing.
 //!
 //! Invariants:
 //! - The time of an imported entry is before the machine's clock, so that live entries can follow it.
@@ -22,45 +22,62 @@ use super::store::SortKey;
 use super::{EntryReader, EntryRecord};
 use crate::audit::{self, head, redaction};
 use crate::command::{Import, ImportedEntry};
-use crate::object::{ObjectState, Shard};
+use crate::format::RUNS_MAX;
+use crate::object::{ObjectState, Run, Shard, TimeRegression};
 use crate::outcome::{ImportStatus, Rejection};
 use crate::table::View;
-use crate::{Transaction, keys};
+use crate::{SINCE_0_6, Transaction, keys};
 
-/// Looks up the entries of one import in a shard.
-struct Lookup {
+/// Looks up entries in one shard, in ascending order.
+struct Lookup<'a> {
     shard: u64,
+    last_key: SortKey<'a>,
+    /// The search in each run. Each continues where it ended, so that a sorted import reads a block once.
+    cursors: Vec<RunCursor>,
+}
+
+struct RunCursor {
     entries: EntryReader,
-    /// The sequence number after the last match. A client that repeats entries sends them in order, so the next entry is
-    /// probably there.
-    expected: Option<u64>,
+    /// The entries of the run before this sequence number sort before the last key.
+    sequence: u64,
+}
+
+/// How an imported entry relates to the entries of its shard.
+enum Position<'a> {
+    /// This entry has the same time and id.
+    Duplicate(EntryRecord<'a>),
+    /// It sorts before the shard's last entry.
+    Earlier,
+    /// It sorts after the shard's last entry.
+    Last,
 }
 
 /// Imports entries in order, and returns the status of each.
 pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<ImportStatus>> {
     let now_ms = tx.now_ms();
     let retention_ms = tx.settings.retention_ms;
-    let mut lookup = None::<Lookup>;
+    let mut lookup = None::<Lookup<'_>>;
     let mut full = BTreeMap::new();
     let mut grown = BTreeSet::new();
     let placed = import.entries.iter().map(|entry| {
         let known = audit::find_object(&tx.rows, &entry.object)?;
+        let mut begins_run = false;
         if let Some(record) = &known {
             let ObjectState::Shard(shard) = &record.state else {
                 return Ok(ImportStatus::Rejected(Rejection::OtherClass));
             };
             let key = (entry.at_ms, entry_id(&entry.body));
-            lookup.take_if(|lookup| lookup.shard != shard.number);
+            lookup.take_if(|lookup| lookup.shard != shard.number || key < lookup.last_key);
             let lookup = lookup.get_or_insert_with(|| Lookup::new(shard.number));
             match lookup.locate(&tx.rows, shard, key)? {
-                Ok(sequence) => {
-                    let stored = lookup.entries.get(&tx.rows, sequence)?;
-                    return compare_duplicate(tx, &stored, entry);
-                }
-                Err(sequence) if sequence < shard.next_sequence => {
+                Position::Duplicate(stored) => return compare_duplicate(tx, &stored, entry),
+                Position::Earlier
+                    if *tx.version < SINCE_0_6 || shard.sorted_runs().count() >= RUNS_MAX =>
+                {
                     return Ok(ImportStatus::Rejected(Rejection::ImportOrder));
                 }
-                Err(_) => {}
+                Position::Earlier => begins_run = true,
+                Position::Last => {}
             }
         }
         if let Err(rejection) =
@@ -74,7 +91,7 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         }
         if let Err(rejection) = audit::check_append(tx, &entry.object, known.as_ref(), &entry.body)
         {
-            // Later entries are rejected too: if a smaller one were added, this entry could never be added.
+            // Later entries are rejected too: if a smaller one were added, this entry would need another run.
             full.insert(object, rejection);
             return Ok(ImportStatus::Rejected(rejection));
         }
@@ -82,11 +99,20 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
             Some(record) => record,
             None => audit::create_shard(tx, entry.at_ms, &entry.object)?,
         };
-        if is_expired(now_ms, retention_ms, entry.at_ms)
-            && let ObjectState::Shard(shard) = &record.state
-        {
-            // The expired entries are due one retention from now.
-            audit::move_expiry_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
+        let key = keys::object(&entry.object);
+        if let ObjectState::Shard(shard) = &mut record.state {
+            if is_expired(now_ms, retention_ms, entry.at_ms) {
+                // The expired entries are due one retention from now.
+                audit::move_expiry_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
+            }
+            if begins_run {
+                // The ledger describes the entries of a head by their first and last time, so they must be sorted.
+                if shard.unrecorded.is_some() {
+                    let event = if grown.contains(&key) { Event::Imported } else { Event::Head };
+                    head::record_head(tx, &key, shard, event)?;
+                }
+                begin_run(shard, entry.at_ms);
+            }
         }
         let ImportedEntry { object, day, at_ms, indexed, body } = entry;
         let indexed = indexed.each_ref().map(Option::as_deref);
@@ -94,7 +120,7 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         let entry = EntryRecord { imported_ms: Some(now_ms), ..entry };
         let is_shard = audit::append(tx, &mut record, object, Some(*day), entry)?;
         assert!(is_shard, "the object must be a shard");
-        grown.insert(keys::object(object));
+        grown.insert(key);
         Ok(ImportStatus::Added)
     });
     let placed = placed.collect::<io::Result<_>>()?;
@@ -102,6 +128,13 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         head::record_head_if_changed(tx, &key, Event::Imported)?;
     }
     Ok(placed)
+}
+
+/// Ends the shard's last run, so that an entry with the time `at_ms` can follow. The expiry alarm stays, because entries
+/// expire in the order of their writing.
+fn begin_run(shard: &mut Shard, at_ms: u64) {
+    let from_ms = std::mem::replace(&mut shard.last_ms, at_ms);
+    shard.steps_back.push(TimeRegression { sequence: shard.next_sequence, from_ms, to_ms: at_ms });
 }
 
 /// Rejects a new entry whose timestamp `at_ms` is not in the past, or has expired.
@@ -141,34 +174,64 @@ fn compare_duplicate(
     Ok(ImportStatus::Present)
 }
 
-impl Lookup {
+impl<'a> Lookup<'a> {
     fn new(shard: u64) -> Self {
-        Self { shard, entries: EntryReader::new(shard), expected: None }
+        Self { shard, last_key: (0, b""), cursors: Vec::new() }
     }
 
-    /// Returns the sequence number of the entry with this key, or else the position of the key in the shard's last run.
     fn locate(
         &mut self,
         view: &dyn View,
         shard: &Shard,
-        key: SortKey<'_>,
-    ) -> io::Result<Result<u64, u64>> {
-        let mut search = |sequences| self.entries.binary_search(view, sequences, key);
-        let expected = self.expected.filter(|next| *next < shard.next_sequence);
-        let mut position = search(expected.map_or(0..0, |next| next..next + 1))?;
-        for run in shard.sorted_runs() {
-            let last = run.next_sequence - 1;
-            // Most entries are new, and sort after the last one.
-            position = match position {
-                Ok(_) => break,
-                Err(_) if key.0 > run.last_ms => Err(run.next_sequence),
-                Err(_) => search(last..run.next_sequence)?,
-            };
-            if position == Err(last) {
-                position = search(run.first_sequence..last)?;
+        key: SortKey<'a>,
+    ) -> io::Result<Position<'_>> {
+        self.last_key = key;
+        let mut is_earlier = false;
+        for (index, run) in shard.sorted_runs().enumerate() {
+            if index == self.cursors.len() {
+                let entries = EntryReader::new(shard.number);
+                self.cursors.push(RunCursor { entries, sequence: run.first_sequence });
+            }
+            match self.cursors[index].seek(view, run, key)? {
+                Ok(sequence) => {
+                    return self.cursors[index]
+                        .entries
+                        .get(view, sequence)
+                        .map(Position::Duplicate);
+                }
+                Err(sequence) => is_earlier = sequence < run.next_sequence,
             }
         }
-        self.expected = position.ok().map(|sequence| sequence + 1);
-        Ok(position)
+        Ok(if is_earlier { Position::Earlier } else { Position::Last })
+    }
+}
+
+impl RunCursor {
+    /// Advances to `key`, and returns what [`EntryReader::binary_search`] would return for the whole run.
+    fn seek(
+        &mut self,
+        view: &dyn View,
+        run: Run,
+        key: SortKey<'_>,
+    ) -> io::Result<Result<u64, u64>> {
+        // Most entries are outside most runs.
+        if key.0 < run.first_ms {
+            return Ok(Err(run.first_sequence));
+        }
+        if key.0 > run.last_ms {
+            return Ok(Err(run.next_sequence));
+        }
+        // The entry is probably close to the last one, so the search widens gradually.
+        let mut width = 1u64;
+        loop {
+            let end = self.sequence.saturating_add(width).min(run.next_sequence);
+            let found = self.entries.binary_search(view, self.sequence..end, key)?;
+            let (Ok(sequence) | Err(sequence)) = found;
+            self.sequence = sequence;
+            if sequence < end || end == run.next_sequence {
+                return Ok(found);
+            }
+            width = width.saturating_mul(16);
+        }
     }
 }

@@ -1,11 +1,11 @@
 //! Audit shards: appends entries, and removes them after their retention.
 //!
 //! Invariants:
-//! - The sequence numbers of a shard are dense, and timestamps decrease only where the clock was set back
+//! - The sequence numbers of a shard are dense, and timestamps decrease only between runs
 //!   ([`Shard::sorted_runs`]). So within each run, a time range is a range of sequence numbers.
 //! - The machine stores the body of an entry unchanged. It reads only the id, and the values for a [`value_filter`].
 //! - A shard has a row and exactly one alarm row while it has entries, and neither otherwise. Only the [`ledger`] has
-//!   no alarm, because it never expires. The alarm's time is the timestamp of the oldest entry, or later if expired
+//!   no alarm, because it never expires. The alarm's time is the timestamp of the first entry, or later if expired
 //!   entries were imported (`import.rs`) or a legal hold covers the shard. The alarm's time does not include the
 //!   retention, so a change of the retention rewrites no alarms. An entry is due for removal when
 //!   `time + retention <= now`, by the confirmed date ([`super::Clock`]), or somewhat later if an archive is configured
@@ -50,7 +50,7 @@ use crate::object::{
 };
 use crate::outcome::{Outcome, Rejection, TickStats};
 use crate::table::{Overlay, Table, View, corrupt, read};
-use crate::{Transaction, keys};
+use crate::{SINCE_0_6, Transaction, keys};
 
 /// Appends a client's entry with the batch's timestamp and a new id. The default shard is that of the current day.
 pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> ApplyResult<Outcome> {
@@ -339,8 +339,9 @@ pub(super) fn expire_shard(
     tx.usage.resize(namespace, Some(before), Some(shard.quota_bytes()));
     // A run with future timestamps expires with the first entry after it. The alarm is set for that entry once, and
     // again while the run is being removed.
-    let next_ms = shard.sorted_runs().nth(1).map(|next| next.first_ms);
-    let next_ms = next_ms.filter(|next_ms| *next_ms > cutoff_ms || removed > 0);
+    let is_future = shard.sorted_runs().next().is_some_and(|run| run.last_ms > tx.now_ms());
+    let next = shard.sorted_runs().nth(1).filter(|_| is_future || *tx.version < SINCE_0_6);
+    let next_ms = next.map(|next| next.first_ms).filter(|ms| *ms > cutoff_ms || removed > 0);
     let alarm_ms = shard.first_ms.min(next_ms.unwrap_or(u64::MAX));
     tx.rows.write(Table::Object, object.to_vec(), &record);
     set_alarm(tx, alarm_ms)

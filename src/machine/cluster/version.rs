@@ -11,7 +11,7 @@ use tallykeep_primitives::codec;
 
 use crate::command::{Batch, Command};
 use crate::error::ApplyResult;
-use crate::limits::caps;
+use crate::limits::{billing, caps};
 use crate::outcome::Outcome;
 use crate::records::VERSION;
 use crate::table::{Table, View, read_as};
@@ -40,6 +40,7 @@ pub fn load(view: &dyn View) -> io::Result<u8> {
 pub(crate) fn raise(tx: &mut Transaction, version: u8) -> ApplyResult<Outcome> {
     if *tx.version < SINCE_0_6 && SINCE_0_6 <= version {
         caps::start_counting(tx)?;
+        billing::start_recording(tx)?;
     }
     if version > *tx.version {
         *tx.version = version;

@@ -25,17 +25,20 @@ pub enum Task {
     RemoveOrphans,
     /// Counts the caps in some terms of a policy. The task names the policy by its number.
     CountCaps,
+    /// Removes the monthly changes of a finished grant after the usage retention. The task's value is the key of the account.
+    RemoveHistory,
 }
 
 impl Task {
     /// All tasks, in the order of their numbers.
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::UpdateAccount,
         Self::RemovePeriod,
         Self::RemoveGrant,
         Self::UpdateTerms,
         Self::RemoveOrphans,
         Self::CountCaps,
+        Self::RemoveHistory,
     ];
 
     /// Returns the key of the alarm that runs this task on `row` at `at_ms`, in ms since the Unix epoch.
@@ -95,7 +98,10 @@ fn scan_due(view: &dyn View, until_ms: u64, limit: usize) -> io::Result<Vec<Row>
 }
 
 /// Returns when the first task is due, or `None` if that is after `until_ms`. Both are in ms since the Unix epoch.
-pub(crate) fn next_due_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
+///
+/// # Errors
+/// If the view cannot be read.
+pub fn next_due_ms(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     let due = scan_due(view, until_ms, 1)?;
     let first = due.first().and_then(|(alarm, _)| keys::split_alarm(alarm));
     Ok(first.map(|(at_ms, _)| at_ms))
@@ -115,6 +121,7 @@ pub(crate) fn run_due(tx: &mut Transaction, max: usize) -> io::Result<bool> {
             Task::UpdateAccount => billing::update_account(tx, row)?,
             Task::RemovePeriod => tx.rows.delete(Table::Billing, row.to_vec()),
             Task::RemoveGrant => billing::remove_finished_grant(tx, row)?,
+            Task::RemoveHistory => billing::remove_history(tx, row, value)?,
             Task::UpdateTerms => terms::update(tx, row, value)?,
             // This is a whole tick's work, and may cancel other tasks in `due`.
             Task::RemoveOrphans => {

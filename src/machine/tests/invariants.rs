@@ -16,7 +16,9 @@ use crate::cluster::token::TokenTotals;
 use crate::cluster::version;
 use crate::format::{LATE_USAGE_MS_MAX, PLANS_MAX, POLICIES_MAX, TOKENS_MAX};
 use crate::keys::{Alarm, SteadyAlarm};
-use crate::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage, TypeTotals};
+use crate::limits::billing::{
+    self, Account, BillingRecord, FinishedGrant, GrantHistory, PeriodUsage, TypeTotals,
+};
 use crate::limits::caps::CapsRecord;
 use crate::limits::limiter::Cell;
 use crate::limits::plan::PlanRecord;
@@ -36,7 +38,7 @@ pub(super) fn assert_invariants(machine: &Machine, rows: &Memory) {
         windows.all(|key| key >= machine.registers.window_cursor),
         "the tick's cursor must not be past any window alarm"
     );
-    assert_shards(rows, &shards, machine.clock().moves);
+    assert_shards(rows, &shards);
     assert_keys(machine, rows);
     assert_policies(rows);
     assert_plans(rows);
@@ -110,7 +112,7 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: SteadyMs) {
 
 /// Asserts that each audit shard's entries are numbered consecutively, and that the shard's metadata and indexes match
 /// those entries.
-fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
+fn assert_shards(rows: &Memory, shards: &Shards) {
     let mut entries: BTreeMap<u64, Vec<(u64, EntryRecord)>> = BTreeMap::new();
     let stored = rows.entries();
     for (key, value) in &stored {
@@ -126,17 +128,18 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
         let sequences: Vec<u64> = entries.iter().map(|(sequence, _)| *sequence).collect();
         let consecutive: Vec<u64> = (shard.first_sequence..shard.next_sequence).collect();
         assert_eq!(sequences, consecutive, "sequence numbers must be consecutive");
-        let runs = entries.chunk_by(|(_, entry), (_, next)| entry.at_ms <= next.at_ms).map(|run| {
+        let is_sorted =
+            |(_, entry): &(_, EntryRecord), (_, next): &(_, EntryRecord)| match next.imported_ms {
+                Some(_) => (entry.at_ms, entry_id(entry.body)) < (next.at_ms, entry_id(next.body)),
+                None => entry.at_ms <= next.at_ms,
+            };
+        let runs = entries.chunk_by(is_sorted).map(|run| {
             let (first_sequence, first) = run[0];
             let (last_sequence, last) = run[run.len() - 1];
             let next_sequence = last_sequence + 1;
             Run { first_sequence, next_sequence, first_ms: first.at_ms, last_ms: last.at_ms }
         });
         assert!(runs.eq(shard.sorted_runs()), "the recorded runs must match the entries' times");
-        assert!(
-            shard.steps_back.len() as u64 <= moves,
-            "times may decrease only after a clock change"
-        );
         let bytes: usize = entries.iter().map(|(_, entry)| entry.body.len()).sum();
         assert_eq!(shard.bytes, bytes as u64);
         for (sequence, entry) in &entries {
@@ -515,6 +518,20 @@ fn assert_accounts(rows: &Memory) {
             assert!(has_rows || meter.holds > 0, "a meter is in use");
             let held = held.remove(&(key.to_vec(), meter.limit.name.clone()));
             assert_eq!(meter.holds, held.unwrap_or(0), "the holds must match the reservations");
+            let account = Account { type_: type_.clone(), meters: vec![meter.clone()] };
+            for (grant, changes) in billing::load_changes(rows, key, &account).unwrap() {
+                let is_own = meter.grants.contains(&grant);
+                for month in changes.0.keys().filter(|_| is_own) {
+                    let credits = changes.derive_credits(&grant, *month);
+                    let removed = credits.used + credits.expired + credits.revoked;
+                    let added = credits.granted + credits.returned;
+                    assert_eq!(
+                        credits.opening + added,
+                        removed + credits.closing,
+                        "{grant:?} {changes:?}"
+                    );
+                }
+            }
             for grant in &meter.grants {
                 let finished = rows.get(Table::Billing, &keys::grant_key(key, &grant.id)).unwrap();
                 assert_eq!(finished, None, "a grant is stored once");
@@ -573,6 +590,8 @@ fn assert_tasks(rows: &Memory) {
         found.map(|alarm| Task::parse(&alarm).unwrap().1.to_vec()).collect()
     };
     let mut grants = take_rows(Task::RemoveGrant);
+    let mut histories = take_rows(Task::RemoveHistory);
+    let mut removals = histories.clone();
     let orphans = take_rows(Task::RemoveOrphans);
     let counting = take_rows(Task::CountCaps);
     for number in policy::list(rows).unwrap().iter().map(|policy| policy.record.number) {
@@ -591,7 +610,14 @@ fn assert_tasks(rows: &Memory) {
         expected.extend(due_ms.map(|due_ms| Task::UpdateAccount.alarm_key(due_ms, key)));
     }
     for (key, value) in rows.table(Table::Billing) {
-        if grants.remove(key) {
+        if keys::split_account(key).is_some() {
+            let (from, to) = keys::history_range(key);
+            let own = histories.extract_if(from..to, |_| true);
+            assert!(own.count() > 0, "a marker must not outlast its histories");
+        } else if key[0] == 2 {
+            assert!(removals.remove(key), "each history has a task");
+            assert_eq!(codec::decode::<GrantHistory>(value).unwrap().grant.balance, 0);
+        } else if grants.remove(key) {
             let FinishedGrant { grant, .. } = codec::decode(value).unwrap();
             assert!(grant.state != GrantState::Active && grant.balance == 0);
         } else {
@@ -603,6 +629,7 @@ fn assert_tasks(rows: &Memory) {
         }
     }
     assert!(grants.is_empty(), "tasks without a grant");
+    assert!(histories.is_empty() && removals.is_empty(), "each history has a row and a marker");
     let policies = policy::list_with_placeholders(rows).unwrap();
     for (key, value) in rows.table(Table::Register) {
         let Some((number, _)) = keys::split_terms(key) else { continue };

@@ -890,11 +890,6 @@ impl Model {
         full: &BTreeMap<ObjectId, ImportStatus>,
     ) -> ImportStatus {
         let ImportedEntry { object, day, at_ms, indexed, body } = entry;
-        let sort_key = |at_ms: u64, body: &Bytes| {
-            let text = String::from_utf8_lossy(body);
-            let id = text.strip_prefix("{\"id\":\"").map(|text| text[..1].to_owned());
-            (at_ms, id)
-        };
         let target = sort_key(*at_ms, body);
         let entries = self.shards.get(&object.id).map_or(&[][..], |shard| &shard.entries);
         if let Some((_, _, stored)) =
@@ -906,7 +901,9 @@ impl Model {
                 false => ImportStatus::Rejected(Rejection::ImportConflict),
             };
         }
-        if entries.iter().any(|(ms, _, text)| sort_key(*ms, text) > target) {
+        // The drafts are too short to reach the maximum number of runs.
+        let begins_run = entries.last().is_some_and(|(ms, _, text)| sort_key(*ms, text) > target);
+        if begins_run && self.version < SINCE_0_6 {
             return ImportStatus::Rejected(Rejection::ImportOrder);
         }
         if *at_ms >= self.now_ms {
@@ -923,6 +920,10 @@ impl Model {
             return ImportStatus::Rejected(rejection);
         }
         let now_ms = self.now_ms;
+        if begins_run {
+            let shard = self.shards.get_mut(&object.id).unwrap();
+            self.ledger += u64::from(shard.changed_ms.take().is_some());
+        }
         let shard = self.shard(object, Some(*day));
         if is_expired {
             shard.postponed_ms = shard.postponed_ms.or(Some(now_ms));
@@ -1002,10 +1003,19 @@ impl Model {
             {
                 return true;
             }
-            let due = shard.entries.iter().filter(|entry| is_due(entry.0)).count();
-            let first_ms = shard.entries[0].0;
-            let last_ms = shard.entries.last().unwrap().0;
-            let is_held = |hold: &LegalHold| hold.start_ms <= last_ms && hold.end_ms >= first_ms;
+            // Entries expire in the order of their writing: all at once, or one run in each tick.
+            let is_sorted = |(ms, _, text): &(_, _, _), (next_ms, _, next): &(_, _, _)| {
+                sort_key(*ms, text) <= sort_key(*next_ms, next)
+            };
+            let runs = Vec::from_iter(shard.entries.chunk_by(is_sorted));
+            let due = match shard.entries.iter().all(|entry| is_due(entry.0)) {
+                true => shard.entries.len(),
+                false => runs[0].iter().filter(|entry| is_due(entry.0)).count(),
+            };
+            let is_held = |hold: &LegalHold| {
+                runs.iter()
+                    .any(|run| hold.start_ms <= run[run.len() - 1].0 && hold.end_ms >= run[0].0)
+            };
             if due > 0 && self.holds.values().any(is_held) {
                 shard.postponed_ms = Some(now_ms - retention_ms + 60 * 60 * 1000);
                 return true;
@@ -1140,4 +1150,9 @@ impl Model {
 
 fn number(key: &[u8]) -> u64 {
     u64::from_be_bytes(*key.first_chunk().unwrap())
+}
+
+/// Returns what orders the entries of a run. The ids of imported entries have one character.
+fn sort_key(at_ms: u64, body: &Bytes) -> (u64, Option<u8>) {
+    (at_ms, entry_id(body).first().copied())
 }

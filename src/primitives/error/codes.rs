@@ -50,6 +50,7 @@ codes! {
         "the type has a metered policy, which does not bill a request with its own limits. Remove the limits from the request, or \
          give it another type. To move limits into a policy without downtime: store a policy without metered limits, deploy the \
          code that passes no limits, and then add the metered limit";
+    MonthUnavailable = 400, "month_unavailable", "the month has not begun, has passed the usage retention, or began before the upgrade to 0.6";
     NoPolicy = 400, "no_policy", "the request requires a policy, and none exists for its `type`",
         "no policy is stored for the type. Store one, as in `tallykeep policy put TYPE minute=100/1m`";
     NotTls = 400, "not_tls", "a plain HTTP request was sent to a TLS port", "this port uses TLS: use https://";
@@ -86,9 +87,9 @@ codes! {
     GrantExists = 409, "grant_exists", "a grant with this id exists with a different limit or amount";
     GrantsFull = 409, "grants_full", "the identifier has the maximum number of grants, or of credits, for this limit";
     ImportConflict = 409, "import_conflict", "a different entry with this id and timestamp exists";
-    ImportOrder = 409, "import_order", "the entry's day already has later entries",
-        "the entry's day already has later entries: import the entries of a day in the order of their timestamps and \
-         ids, before others are logged on that day";
+    ImportOrder = 409, "import_order", "the entry's day has later entries, and already consists of 256 sorted runs",
+        "the entry's day has later entries, and a day may have only 256 sorted runs. Each import of earlier entries begins \
+         one, so import them sorted and together";
     LegalHoldExists = 409, "legal_hold_exists", "a legal hold with this name protects entries that the new one would not",
         "a legal hold with this name exists, and the new one would release some of its entries: use another name";
     LegalHoldsFull = 409, "legal_holds_full", "the maximum number of legal holds has been reached";

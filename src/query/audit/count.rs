@@ -227,7 +227,7 @@ impl Counter<'_> {
         }
     }
 
-    /// Moves `values` to `groups`, which already contains the interval if the cluster's clock was set back.
+    /// Moves `values` to `groups`, which already contains the interval if an earlier run has had it.
     fn finish_interval(&mut self) {
         for (value, count) in std::mem::take(&mut self.values) {
             let value = Some(match self.grouping.by {

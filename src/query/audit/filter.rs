@@ -156,17 +156,14 @@ impl Filter {
     /// earlier, when the request is parsed.
     ///
     /// # Errors
-    /// `invalid_field` for an empty `type` or `action`, a network as `ip`, an empty or long `contains`, `ignores_case`
-    /// without `contains`, or a range of times that ends before it starts.
+    /// `invalid_field` for an empty `type` or `action`, a network as `ip`, an empty or long `contains`,
+    /// or a range of times that ends before it starts.
     pub fn validate(&self) -> Result<()> {
         for (comparison, field, texts) in self.list_comparisons() {
             if let Some(why) = texts.iter().find_map(|text| explain_impossible(field, text)) {
                 let name = comparison.format_name(field);
                 return Err(Error::invalid_field(format!("{name}: {why}")));
             }
-        }
-        if self.ignores_case && self.contains.is_none() {
-            return Err(Error::invalid_field("ignoreCase: only allowed with contains"));
         }
         if self.contains.as_ref().is_some_and(|text| !(1..=NAME_BYTES_MAX).contains(&text.len())) {
             let message = format!("contains: expected a string of 1 to {NAME_BYTES_MAX} bytes");

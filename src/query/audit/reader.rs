@@ -72,8 +72,8 @@ pub(crate) struct Reader {
     values: ValueSearch,
     order: Order,
     span: SequenceRange,
-    /// The ranges of sequence numbers to read after `span`, in reverse order. Empty unless the cluster's clock was set
-    /// back while the shard was written.
+    /// The ranges of sequence numbers to read after `span`, in reverse order. Empty unless the shard has several
+    /// runs.
     later: Vec<SequenceRange>,
     /// The unread entries of the current block whose indexed fields match, in the query's order.
     candidates: VecDeque<u64>,

@@ -2,5 +2,6 @@
 
 pub mod accounts;
 pub mod grants;
+pub mod months;
 pub mod reservations;
 pub mod usage;

@@ -150,7 +150,7 @@ impl Archive {
 
     /// Runs `tallykeep verify` on the archive until it succeeds. An attempt may fail if the leader
     /// is still writing files.
-    async fn verify(&self, api: &Api) {
+    pub(super) async fn verify(&self, api: &Api) {
         let (policy, directory) = (self.0.path().join("policy"), self.directory());
         fs::write(&policy, api.get(1, "/ledger/tlog/policy").await.text()).unwrap();
         let [policy, directory] = [&policy, &directory].map(|path| path.to_str().unwrap());

@@ -7,6 +7,7 @@ pub mod evidence;
 mod feed;
 mod import;
 mod redaction;
+mod runs;
 mod search;
 mod tenants;
 mod verification;

@@ -224,6 +224,7 @@ async fn shipped_event_is_found_by_what_was_sent_with_the_api_and_the_command() 
         (json!({"details": {"type": "invoice.paid"}}), "--detail type=invoice.paid"),
         (json!({"details": {"order": "1717"}}), "--detail order=1717"),
         (json!({"contains": "LOVELACE", "ignoreCase": true}), "--contains LOVELACE --ignore-case"),
+        (json!({"tenant": 42, "ignoreCase": true}), "--tenant 42 --ignore-case"),
     ] {
         assert_eq!(api.query(1, &filter).await["count"], 1, "{filter}");
         assert_eq!(cluster.command_ok(&format!("count {options}")).await, "1\n", "{options}");
@@ -241,7 +242,6 @@ async fn shipped_event_is_found_by_what_was_sent_with_the_api_and_the_command() 
         (json!({"ip": ["::1", "192.0.2.*"]}), "not a network"),
         (json!({"details": {"/org": 42}}), "joined by dots"),
         (json!({"details": {"status!": "paid"}}), "exclude.details"),
-        (json!({"userId": "ADA", "ignoreCase": true}), "only allowed with contains"),
     ] {
         let detail = api.post(1, "/query", filter.to_string()).await.problem(400, "invalid_field");
         assert!(detail.contains(expected), "{filter}: {detail}");

@@ -11,6 +11,7 @@ mod fairness;
 mod idempotency;
 mod input;
 mod mistakes;
+mod months;
 mod policies;
 mod reservations;
 mod soft;

@@ -305,6 +305,29 @@ fn verifying_a_time_range_requires_the_audit_logs_as_well_as_the_ledger() {
 }
 
 #[test]
+fn legal_hold_protects_a_log_exactly_if_it_overlaps_one_of_its_imported_runs() {
+    for (held_day, is_broken) in
+        [(1, false), (3, true), (5, false), (11, true), (22, true), (24, false)]
+    {
+        let (mut cluster, _) = cluster_with_theft();
+        let log = cluster.open("imported", "02");
+        for run in [[20, 23], [10, 12], [2, 4]] {
+            for day in run {
+                cluster.add(log, day * DAY_MS, r#""type":"t","action":"a""#, Some(cluster.now_ms));
+            }
+            cluster.head(log, Event::Imported);
+        }
+        let (start_time, end_time) = (held_day * DAY_MS, held_day * DAY_MS);
+        cluster.event(&Event::Held { hold: "case".to_owned(), start_time, end_time });
+        cluster.expire(log, 1);
+        match is_broken {
+            true => assert_rejected(verify_witnessed(&cluster, &[]), "during the legal hold case"),
+            false => assert_proven(verify_witnessed(&cluster, &[]), "the ledger"),
+        }
+    }
+}
+
+#[test]
 fn verifier_rejects_expiry_and_redaction_in_a_log_that_has_entries_under_legal_hold() {
     let (mut cluster, _) = cluster_with_theft();
     cluster.now_ms += 31 * DAY_MS;

@@ -24,7 +24,7 @@ pub(crate) fn build_filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Fi
     let mut filter = Filter {
         start_ms: raw.start_time.map(TimeMs::get),
         end_ms: raw.end_time.map(TimeMs::get),
-        ignores_case: raw.ignore_case,
+        ignores_case: raw.ignore_case && raw.contains.is_some(),
         ..Filter::default()
     };
     filter.texts = parse_texts(source, Comparison::Equal, Field::ALL, raw.texts)?;

@@ -8,11 +8,11 @@ use std::io;
 use tallykeep_api_types::{ImportBatch, ImportResult, ImportResults, parse_strict};
 use tallykeep_machine::audit::dry_run::{self, DryRunCursor};
 use tallykeep_machine::{
-    Import, ImportStatus, ImportedEntry, Namespace, Operation, Outcome, Row, Table, View,
-    daily_shard,
+    Import, ImportStatus, ImportedEntry, Namespace, Operation, Outcome, Rejection, Row, SINCE_0_6,
+    Table, View, daily_shard,
 };
 use tallykeep_primitives::bounds::IMPORT_CURSOR_CHARS_MAX;
-use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::opaque;
 
 use crate::base::body::Payload;
@@ -60,7 +60,14 @@ pub(crate) async fn import_entries(
         }
         _ => (propose_import(&api, import).await?, None),
     };
-    let mut results = placed.into_iter().map(to_import_result);
+    let has_runs = api.cluster.progress().borrow().version >= SINCE_0_6;
+    let mut results = placed.into_iter().map(|status| match status {
+        ImportStatus::Rejected(Rejection::ImportOrder) if !has_runs => {
+            let message = "the entry's day has later entries, which allows no import until the cluster's upgrade to 0.6 is finished";
+            ImportResult::Failed(error::to_item_problem(&Error::new(Code::ImportOrder, message)))
+        }
+        status => to_import_result(status),
+    });
     let in_place = |item: Result<()>| match item {
         Ok(()) => results.next().expect("an outcome for each entry"),
         Err(mistake) => ImportResult::Failed(error::to_item_problem(&mistake)),
@@ -131,8 +138,6 @@ fn to_import_result(import_status: ImportStatus) -> ImportResult {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-
-    use tallykeep_machine::Rejection;
 
     use super::*;
 

@@ -16,6 +16,7 @@ use tallykeep_query::limits::grants::{self, AccountGrant};
 use tallykeep_query::limits::usage::Cursor;
 
 use super::listing::{self, Listing};
+use super::months::MonthReader;
 use super::rejections;
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult};
@@ -25,7 +26,8 @@ use crate::context::api::{Api, ApiState, ClientApi};
 use crate::context::idempotency::mark_replayed;
 use crate::context::scope::ObjectScope;
 
-/// `GET /grants`: lists the grants that have credits left, of the identifiers that the token allows.
+/// `GET /grants`: lists the grants that have credits left, or each grant's credits in a month, of the identifiers that the token
+/// allows.
 pub(crate) async fn list(
     api: ClientApi,
     scope: ObjectScope,
@@ -43,9 +45,12 @@ pub(crate) async fn list(
         identifier_prefix: String::new(),
         name_prefixes: scope.restrictions.name_prefixes().to_vec(),
     };
-    let reader = GrantReader { api, filter };
-    listing::respond(reader, query.format, query.csv_escape, query.limit, query.cursor, request)
-        .await
+    let GrantsParameters { format, csv_escape, limit, cursor, .. } = query;
+    if let Some(month) = query.month {
+        let reader = MonthReader::open(api, filter, month).await?;
+        return listing::respond(reader, format, csv_escape, limit, cursor, request).await;
+    }
+    listing::respond(GrantReader { api, filter }, format, csv_escape, limit, cursor, request).await
 }
 
 struct GrantReader {
@@ -63,11 +68,7 @@ impl Listing for GrantReader {
         limit: usize,
         cursor: Option<Cursor>,
     ) -> Result<(Vec<Self::Item>, Option<Cursor>)> {
-        let from = match cursor {
-            None => Vec::new(),
-            Some(Cursor::Open(from)) => from,
-            Some(Cursor::Closed(..)) => return Err(listing::invalid_cursor()),
-        };
+        let from = listing::to_account_position(cursor)?;
         let filter = self.filter.clone();
         let read = move |view: &dyn View, now_ms: u64| {
             grants::page(view, now_ms, &filter, limit, from.clone())
@@ -89,7 +90,7 @@ impl Listing for GrantReader {
         Ok((grants.collect(), next.map(Cursor::Open)))
     }
 
-    fn to_page(grants: Vec<Self::Item>, cursor: Option<String>) -> impl Serialize {
+    fn to_page(&self, grants: Vec<Self::Item>, cursor: Option<String>) -> impl Serialize {
         api::Grants { grants, cursor }
     }
 

@@ -35,7 +35,7 @@ pub(super) trait Listing: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(Vec<Self::Item>, Option<Cursor>)>> + Send;
 
     /// Builds the JSON body of a page.
-    fn to_page(items: Vec<Self::Item>, cursor: Option<String>) -> impl Serialize;
+    fn to_page(&self, items: Vec<Self::Item>, cursor: Option<String>) -> impl Serialize;
 
     /// Formats an item as a row of the CSV.
     fn to_row(item: &Self::Item) -> Vec<Cell<'_>>;
@@ -55,7 +55,7 @@ pub(super) async fn respond<L: Listing>(
             let limit = limit.map_or(QUERY_LIMIT_DEFAULT, |limit| limit.get() as usize);
             let cursor = cursor.map(|text| Cursor::parse(&text).ok_or_else(invalid_cursor));
             let (items, cursor) = listing.read_page(limit, cursor.transpose()?).await?;
-            Ok(json_response(&L::to_page(items, cursor.as_ref().map(Cursor::to_text))))
+            Ok(json_response(&listing.to_page(items, cursor.as_ref().map(Cursor::to_text))))
         }
         Some(ListFormat::Csv) if limit.is_none() && cursor.is_none() => {
             let (mut parts, _) = request.into_parts();
@@ -66,6 +66,15 @@ pub(super) async fn respond<L: Listing>(
         Some(ListFormat::Csv) => {
             Err(invalid_parameter("format=csv: not allowed with limit or cursor").into())
         }
+    }
+}
+
+/// Returns the position at which a list of accounts continues, which is empty for the first page.
+pub(super) fn to_account_position(cursor: Option<Cursor>) -> Result<Vec<u8>> {
+    match cursor {
+        None => Ok(Vec::new()),
+        Some(Cursor::Open(from)) => Ok(from),
+        Some(Cursor::Closed(..)) => Err(invalid_cursor()),
     }
 }
 

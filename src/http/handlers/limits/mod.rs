@@ -11,6 +11,7 @@ pub(crate) mod grants;
 pub(crate) mod holds;
 pub(crate) mod limiters;
 mod listing;
+mod months;
 pub(crate) mod policies;
 pub(crate) mod rejections;
 pub(crate) mod reserve;

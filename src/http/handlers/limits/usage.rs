@@ -124,7 +124,7 @@ impl Listing for UsageReader {
         self.api.run_inspection(read).await
     }
 
-    fn to_page(periods: Vec<UsagePeriod>, cursor: Option<String>) -> impl Serialize {
+    fn to_page(&self, periods: Vec<UsagePeriod>, cursor: Option<String>) -> impl Serialize {
         UsagePage { periods, cursor }
     }
 

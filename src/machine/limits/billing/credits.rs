@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::usage::{Action, Grant, GrantState, Returned};
 
-use super::FinishedGrant;
 use super::meter::{LoadedMeter, Meter, PeriodUsage, Usage, take};
+use super::{Changes, FinishedGrant};
 use crate::format::{DRAWS_MAX, EXPIRED_CREDITS_KEPT_MS, GRANTS_MAX};
 use crate::keys;
 use crate::table::{Table, read};
@@ -98,6 +98,10 @@ impl LoadedMeter<'_> {
                 grant.state = GrantState::Expired;
                 let amount = mem::take(&mut grant.balance);
                 self.actions.push(Action::Expiry { grant: grant.clone(), amount });
+                if let Some(additions) = &mut self.meter.additions {
+                    let changes = Changes { expired: amount, ..Changes::default() };
+                    additions.record_changes(&grant.id, changes, expires_ms - 1, self.now_ms);
+                }
                 // A grant that expires exactly at the end of a period appears in that period's statement.
                 self.period_at(expires_ms - 1)?.sums.credits.expired += amount;
             }
@@ -123,7 +127,12 @@ impl LoadedMeter<'_> {
                 _ => take(&mut valid_max, grant.balance_at(now_ms).min(max - drawn)),
             };
             // What the balance does not cover was recorded as expired, and must return before it is used.
-            returned += amount - take(&mut grant.balance, amount);
+            let revived = amount - take(&mut grant.balance, amount);
+            if let Some(additions) = &mut self.meter.additions {
+                let changes = Changes { returned: revived, used: amount, ..Changes::default() };
+                additions.record_changes(&grant.id, changes, now_ms, now_ms);
+            }
+            returned += revived;
             grant.used += amount;
             drawn += amount;
             self.meter.periods[period_index].record_draw(&grant.id, amount);
@@ -176,12 +185,13 @@ impl LoadedMeter<'_> {
         grant.used -= amount;
         let unrevoked = grant.unused() - previously_unused;
 
+        let mut expired = 0;
         if unrevoked > 0 && grant.has_expired(self.now_ms) {
             // A grant that still has a balance awaits the confirmation of its expiry.
             if grant.balance == 0 {
                 grant.state = GrantState::Expired;
             }
-            returned.expired += unrevoked;
+            expired = unrevoked;
             self.actions.push(Action::Expiry { grant: grant.clone(), amount: unrevoked });
         } else if unrevoked > 0 {
             if grant.balance == 0 {
@@ -193,8 +203,14 @@ impl LoadedMeter<'_> {
             grant.state = GrantState::Active;
             grant.balance += unrevoked;
         }
+        let revoked = amount - unrevoked;
         returned.credits += amount;
-        returned.revoked += amount - unrevoked;
+        returned.expired += expired;
+        returned.revoked += revoked;
+        if let Some(additions) = &mut self.meter.additions {
+            let changes = Changes { returned: amount, used: 0, expired, revoked };
+            additions.record_changes(id, changes, self.now_ms, self.now_ms);
+        }
 
         match self.meter.grants.iter_mut().find(|stored| stored.id == id) {
             Some(stored) => *stored = grant,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::usage::{Action, Grant, GrantState};
 
-use super::LoadedAccount;
+use super::{Changes, LoadedAccount};
 use crate::command::{ChangeGrant, GrantAction, NewGrant};
 use crate::error::ApplyResult;
 use crate::limits::limiter::Rule;
@@ -97,6 +97,10 @@ fn revoke(
         let limit = meter.limit.clone();
         let mut loaded = billed.meter(&tx.rows, &rule.unwrap_or_default(), &limit);
         loaded.current_period()?.sums.credits.revoked += grant.removed;
+        if let Some(additions) = &mut loaded.meter.additions {
+            let changes = Changes { revoked: grant.removed, ..Changes::default() };
+            additions.record_changes(id, changes, tx.now_ms(), tx.now_ms());
+        }
     }
     let mut unfinished = billed.account.meters.iter_mut().flat_map(|meter| &mut meter.grants);
     if let Some(stored) = unfinished.find(|stored| stored.id == *id) {

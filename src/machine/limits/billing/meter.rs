@@ -1,6 +1,6 @@
 //! A meter: the periods and grants of one identifier under one metered limit.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::{io, mem};
 
@@ -17,6 +17,7 @@ use tallykeep_primitives::{binary_layout, codec};
 use super::BillingRecord;
 use super::credits::{Draw, order_of_use};
 use super::late_holds::LateHolds;
+use super::months::{Changes, MonthlyChanges};
 use crate::audit::entry::day_name;
 use crate::keys;
 use crate::limits::calendar;
@@ -65,6 +66,19 @@ pub struct MeterAdditions {
     pub late_holds: Vec<LateHolds>,
     /// Whether a denial has caused a `low_balance` notice, and the balance has not risen since.
     pub awaits_top_up: bool,
+    /// The changes of each of [`Meter::grants`] that has any, by its id.
+    pub changes: BTreeMap<String, MonthlyChanges>,
+}
+
+impl MeterAdditions {
+    /// Records changes of the grant `id` that are dated `at_ms`.
+    pub(super) fn record_changes(&mut self, id: &str, changes: Changes, at_ms: u64, now_ms: u64) {
+        match self.changes.get_mut(id) {
+            _ if changes == Changes::default() => {}
+            Some(months) => months.record(changes, at_ms, now_ms),
+            None => self.changes.entry(id.to_owned()).or_default().record(changes, at_ms, now_ms),
+        }
+    }
 }
 
 /// One period of a meter. A closed period is a row of its own, so that late usage finds its bounds and its allowance.
@@ -324,6 +338,9 @@ impl Meter {
         let late_holds = self.additions.iter().flat_map(|additions| &additions.late_holds);
         let late_held: u128 = late_holds.map(|holds| u128::from(holds.held)).sum();
         assert!(late_held <= self.holds, "a hold has outlasted its reservation: {self:?}");
+        let mut changed = self.additions.iter().flat_map(|additions| additions.changes.keys());
+        let are_known = changed.all(|id| grants.iter().any(|grant| grant.id == *id));
+        assert!(are_known, "changes have outlasted their grant: {self:?}");
         let is_ordered = grants.is_sorted_by_key(order_of_use);
         assert!(is_ordered, "the grants are out of order: {self:?}");
     }

@@ -16,6 +16,7 @@ mod grant;
 mod late_holds;
 mod low_balance;
 mod meter;
+mod months;
 
 use std::collections::BTreeMap;
 use std::{io, mem};
@@ -23,6 +24,7 @@ use std::{io, mem};
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds::REQUESTS_MAX;
+use tallykeep_primitives::codec;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::Limit;
@@ -50,6 +52,8 @@ pub use late_holds::LateHolds;
 pub(crate) use low_balance::notify_denial;
 pub(super) use meter::Usage;
 pub use meter::{Meter, MeterAdditions, MeteredClaim, PeriodUsage, Sums};
+pub use months::{Changes, GrantHistory, MonthlyChanges, MonthsRecord, load_changes};
+pub(crate) use months::{remove_history, start_recording};
 
 /// The stored state that all accounts share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +91,12 @@ impl TypeTotals {
     pub fn load(view: &dyn View, namespace: NamespaceId, type_: &str) -> io::Result<Self> {
         let key = keys::type_totals_key(namespace, type_);
         Ok(read(view, Table::Register, &key)?.unwrap_or_default())
+    }
+
+    fn list(view: &dyn View) -> io::Result<Vec<Self>> {
+        let (from, to) = keys::type_totals_range();
+        let rows = view.scan(Table::Register, &from, &to, usize::MAX)?;
+        rows.iter().map(|(_, row)| codec::decode_stored(row)).collect()
     }
 }
 
@@ -251,6 +261,8 @@ pub(super) struct LoadedAccount<'a> {
     identifier: &'a str,
     key: Vec<u8>,
     now_ms: u64,
+    /// Whether the meters have [`MeterAdditions`].
+    has_additions: bool,
     was_stored: bool,
     /// The time of the stored account's task.
     due_ms: Option<u64>,
@@ -279,6 +291,7 @@ impl<'a> LoadedAccount<'a> {
             identifier,
             key,
             now_ms: tx.now_ms(),
+            has_additions: *tx.version >= SINCE_0_6,
             was_stored,
             due_ms: account.due_ms(),
             periods: account.count_periods(),
@@ -289,9 +302,6 @@ impl<'a> LoadedAccount<'a> {
 
         for index in 0..billed.account.meters.len() {
             let mut loaded = billed.meter_at(&tx.rows, index);
-            if *tx.version >= SINCE_0_6 {
-                loaded.meter.additions.get_or_insert_default();
-            }
             loaded.correct_times()?;
             loaded.expire_grants(tx.confirmed_ms())?;
             billed.end_past_periods(&tx.rows, index)?;
@@ -396,8 +406,12 @@ impl<'a> LoadedAccount<'a> {
     }
 
     fn meter_at<'b>(&'b mut self, view: &'b dyn View, index: usize) -> LoadedMeter<'b> {
+        let meter = &mut self.account.meters[index];
+        if self.has_additions {
+            meter.additions.get_or_insert_default();
+        }
         LoadedMeter {
-            meter: &mut self.account.meters[index],
+            meter,
             actions: &mut self.actions,
             reopened_grants: &mut self.reopened_grants,
             account_key: &self.key,
@@ -513,13 +527,28 @@ impl<'a> LoadedAccount<'a> {
         Ok(())
     }
 
-    /// Moves the grants that can pay for nothing more from the meter at `index` into rows of their own.
+    /// Moves the grants that can pay for nothing more from the meter at `index` into rows of their own, and removes
+    /// the expired months of the others.
     fn store_finished_grants(&mut self, tx: &mut Transaction, index: usize) -> io::Result<()> {
         let meter = &mut self.account.meters[index];
         let last_end_ms = meter.periods.last().map_or(self.now_ms, |period| period.end_ms);
         let refundable_until_ms = last_end_ms.saturating_add(LATE_USAGE_MS_MAX);
         for finished in meter.take_finished_grants(self.now_ms) {
+            if let Some(additions) = &mut meter.additions {
+                let changes = additions.changes.remove(&finished.id).unwrap_or_default();
+                months::store_history(
+                    tx,
+                    &self.key,
+                    &self.account.type_,
+                    finished.clone(),
+                    changes,
+                )?;
+            }
             grant::store_finished(tx, &self.key, finished, refundable_until_ms)?;
+        }
+        let all = meter.additions.iter_mut().flat_map(|additions| additions.changes.values_mut());
+        for changes in all.filter(|changes| changes.0.len() > 1) {
+            changes.remove_expired(tx)?;
         }
         Ok(())
     }

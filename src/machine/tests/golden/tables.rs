@@ -11,7 +11,9 @@ use crate::audit::archive::ArchiveRecord;
 use crate::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use crate::cluster::session::SessionRecord;
 use crate::cluster::token::TokenTotals;
-use crate::limits::billing::{Account, BillingRecord, FinishedGrant, TypeTotals};
+use crate::limits::billing::{
+    Account, BillingRecord, Changes, FinishedGrant, GrantHistory, MonthsRecord, TypeTotals,
+};
 use crate::limits::caps::CapsRecord;
 use crate::limits::limiter::Cell;
 use crate::limits::plan::PlanRecord;
@@ -112,6 +114,9 @@ impl Runner {
             }
             Table::Register if key == "schedule" => {
                 format!("from={}", keys::split_alarm(value).unwrap().0)
+            }
+            Table::Register if key == "months" => {
+                format!("{:?}", codec::decode::<MonthsRecord>(value)?)
             }
             Table::Register if key == "billing" => {
                 let BillingRecord { accounts, lost_ms } = codec::decode(value)?;
@@ -214,6 +219,21 @@ impl Runner {
                 format!("{type_} {}", shown.collect::<Vec<_>>().join("; "))
             }
             Table::Billing if key == "period" => format_period(&codec::decode(value)?),
+            Table::Billing if key == "history" => {
+                let GrantHistory { grant, changes, .. } = codec::decode(value)?;
+                let months = changes.0.iter().map(|(month, changes)| {
+                    let Changes { returned, used, expired, revoked } = *changes;
+                    let sums = [
+                        ("returned", returned),
+                        ("used", used),
+                        ("expired", expired),
+                        ("revoked", revoked),
+                    ];
+                    format!(" {month}{}", sums.map(|(name, sum)| format_count(name, sum)).concat())
+                });
+                format!("{}{}", grant.id, months.collect::<String>())
+            }
+            Table::Billing if key == "marker" => codec::decode::<Account>(value)?.type_,
             Table::Billing => format_grant(&codec::decode::<FinishedGrant>(value)?.grant),
             Table::Alarm if key.starts_with("task ") => String::new(),
             Table::Cell => {
@@ -340,7 +360,9 @@ impl Runner {
                 format!("{kind} {at_ms} {subject}")
             }
             Table::Key => unpad(key),
-            Table::Billing => ["period", "grant"][usize::from(key[0])].to_owned(),
+            Table::Billing => {
+                ["period", "grant", "history", "marker"][usize::from(key[0]).min(3)].to_owned()
+            }
             Table::Reservation => self.format_reservation_id(key),
             Table::Entry
             | Table::Summary

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tallykeep_primitives::limit::Limit;
-use tallykeep_primitives::usage::{Payment, Returned};
+use tallykeep_primitives::usage::{Credits, Payment, Returned};
 
 use super::history::History;
 use super::terms::{find_date, find_period};
 use crate::tests::server::{DAY_MS, JOB_MS_MAX};
+
+const FIELDS: [&str; 5] = ["granted", "returned", "used", "expired", "revoked"];
 
 /// The nonzero amounts of a statement, keyed by field name or by date.
 pub(super) type Figures = BTreeMap<String, i64>;
@@ -58,6 +60,8 @@ pub(super) struct Account {
     periods: Vec<Period>,
     /// The grants in the order of their creation.
     pub(super) grants: Vec<Grant>,
+    /// The changes of the grants' balances, as tuples of the grant's index, date, field and amount.
+    changes: Vec<(usize, u64, &'static str, u64)>,
     /// The time and the reserved cost of each open reservation, keyed by reservation number.
     holds: BTreeMap<usize, (u64, u64)>,
     /// Whether a denial has caused a `low_balance` alert since the balance last rose.
@@ -81,7 +85,7 @@ pub(super) fn never_denies(limit: &Limit) -> bool {
 
 impl Account {
     pub(super) fn new(limit: &Limit, now_ms: u64) -> Self {
-        let (plan, periods, grants, holds, awaits_top_up, last_remaining, alerts) =
+        let (plan, periods, grants, changes, holds, awaits_top_up, last_remaining, alerts) =
             Default::default();
         Self {
             limit: limit.clone(),
@@ -89,6 +93,7 @@ impl Account {
             now_ms,
             periods,
             grants,
+            changes,
             holds,
             awaits_top_up,
             last_remaining,
@@ -144,6 +149,32 @@ impl Account {
             period.is_late &= period.has_ended;
             period.amounts.push((at_ms, field, amount));
         }
+    }
+
+    /// Records a change of the balance of the grant at index `grant`.
+    fn record_change(&mut self, grant: usize, at_ms: u64, field: &'static str, amount: u64) {
+        self.changes.push((grant, at_ms, field, amount));
+        self.record(at_ms, field, amount);
+    }
+
+    /// Returns the expected credits of the grant at index `grant` in a calendar month (rule 21 of `counting.md`).
+    pub(super) fn sum_month(&self, grant: usize, month_ms: Range<u64>) -> Credits {
+        let sum = |field, range_ms: &Range<u64>| {
+            let changes =
+                self.changes.iter().filter(|change| (change.0, change.2) == (grant, field));
+            changes
+                .filter(|change| range_ms.contains(&change.1))
+                .map(|change| change.3)
+                .sum::<u64>()
+        };
+        let balance_at = |at_ms| {
+            let [granted, returned, used, expired, revoked] =
+                FIELDS.map(|field| sum(field, &(0..at_ms)));
+            granted + returned - used - expired - revoked
+        };
+        let [granted, returned, used, expired, revoked] = FIELDS.map(|field| sum(field, &month_ms));
+        let [opening, closing] = [month_ms.start, month_ms.end].map(balance_at);
+        Credits { opening, granted, returned, used, expired, revoked, closing }
     }
 
     pub(super) fn has_period_of(&self, limit: &Limit) -> bool {
@@ -253,7 +284,7 @@ impl Account {
             if balance > 0 && expires_ms <= now_ms {
                 (self.grants[at].balance, has_changed) = (0, true);
                 self.grants[at].expired += balance;
-                self.record(expires_ms - 1, "expired", balance);
+                self.record_change(at, expires_ms - 1, "expired", balance);
             }
         }
         for at in 0..self.periods.len() {
@@ -336,7 +367,7 @@ impl Account {
                 && let Some(payer) = self.find_expired_credit(at_ms)
             {
                 expired_max -= 1;
-                self.record(self.now_ms, "returned", 1);
+                self.record_change(payer, self.now_ms, "returned", 1);
                 self.use_credit(at_ms, payer);
             } else if self.balance() > self.count_promised(at_ms)
                 && let Some(payer) = self.find_valid_credit()
@@ -389,7 +420,7 @@ impl Account {
         let period = self.open(at_ms);
         period.paid.credits += 1;
         period.payers.push(payer);
-        self.record(self.now_ms, "used", 1);
+        self.record_change(payer, self.now_ms, "used", 1);
     }
 
     /// Refunds usage from the billing period that contains `at_ms`, one unit at a time (rule 19 of `counting.md`). The
@@ -408,12 +439,16 @@ impl Account {
             (*from, *to) = (*from - 1, *to + 1);
         }
         for _ in 0..refunded.credits {
-            let grant = &mut self.grants[payers.pop().unwrap()];
+            let payer = payers.pop().unwrap();
+            let grant = &mut self.grants[payer];
+            self.changes.push((payer, self.now_ms, "returned", 1));
             if grant.used > grant.amount {
                 refunded.revoked += 1;
+                self.changes.push((payer, self.now_ms, "revoked", 1));
             } else if grant.expires_ms <= self.now_ms {
                 refunded.expired += 1;
                 grant.expired += 1;
+                self.changes.push((payer, self.now_ms, "expired", 1));
             } else {
                 grant.balance += 1;
             }
@@ -442,7 +477,7 @@ impl Account {
             created_ms: self.now_ms,
             expires_ms,
         });
-        self.record(self.now_ms, "granted", amount);
+        self.record_change(self.grants.len() - 1, self.now_ms, "granted", amount);
         self.open(self.now_ms).is_exhausted = false;
     }
 
@@ -452,7 +487,7 @@ impl Account {
         let grant = &mut self.grants[at];
         let removed = grant.balance.min(grant.amount - amount);
         (grant.amount, grant.balance) = (amount, grant.balance - removed);
-        self.record(self.now_ms, "revoked", removed);
+        self.record_change(at, self.now_ms, "revoked", removed);
         removed
     }
 

@@ -11,6 +11,7 @@ use tallykeep_primitives::calendar::BillingPeriod;
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::limit::{Limit, OnExpiry};
+use tallykeep_primitives::month::Month;
 use tallykeep_primitives::usage::{Action, Returned, Statement};
 
 use super::account::{Account, Figures, find_cap, never_denies};
@@ -18,8 +19,10 @@ use super::history::History;
 use super::steps::{Request, start_ms};
 use super::terms::{Catalog, Change, PLANS, Terms, change, find_cost, find_rejection};
 use super::{Retry, build_check, decisions, find_first_reason, verify_renewal, verify_summary};
+use crate::limits::billing;
 use crate::tests::server::{
-    DAY_MS, HOUR_MS, JOB_MS_MAX, Server, TYPE, TestResult, locate, parse_limits, run_cases,
+    DAY_MS, HOUR_MS, JOB_MS_MAX, Server, TYPE, TestResult, locate, namespace, parse_limits,
+    run_cases,
 };
 use crate::*;
 
@@ -46,6 +49,38 @@ fn denied_request_does_not_affect_the_billing_period_of_backdated_usage() {
         Step::Request(Kind::Late { ago_ms: 6 * HOUR_MS }, "b=2"),
     ];
     verify_steps(1_804_939_200_000, "a=0/month,metered b=3/5h,metered u=12/1h", steps).unwrap();
+}
+
+#[test]
+fn monthly_credits_follow_refunds_expiries_and_late_commits_across_two_month_ends() {
+    let reserve = Kind::Reserve { ttl_ms: 20 * HOUR_MS, on_expiry: OnExpiry::Release };
+    let commit = || Step::Settle {
+        back: 0,
+        settlement: Settlement::Commit { cost: None, is_failed: false },
+    };
+    let steps = vec![
+        Step::Anchor { ago_s: Some(11 * 86_400), zone: Some("Europe/Berlin"), confirm: true },
+        // This grant expires in March, under a reservation that is committed in April.
+        Step::Grant { id: 0, limit: "a", amount: 9, duration_ms: Some(6 * HOUR_MS) },
+        Step::Grant { id: 1, limit: "a", amount: 30, duration_ms: Some(40 * DAY_MS) },
+        Step::Grant { id: 2, limit: "a", amount: 7, duration_ms: None },
+        Step::Request(Kind::Check, "a=5"),
+        Step::Request(reserve, "a=4"),
+        Step::Wait { ms: 15 * HOUR_MS },
+        commit(),
+        Step::Refund { amount: "a=2", ago_ms: Some(15 * HOUR_MS), is_billed: true },
+        Step::Wait { ms: 29 * DAY_MS },
+        Step::Request(Kind::Check, "a=8"),
+        Step::Request(reserve, "a=4"),
+        Step::Wait { ms: 3 * DAY_MS },
+        commit(),
+        Step::Request(Kind::Late { ago_ms: 20 * DAY_MS }, "a=5"),
+        Step::Revoke { id: 2, amount: 3 },
+        Step::Wait { ms: 10 * DAY_MS },
+        Step::Refund { amount: "a=2", ago_ms: Some(13 * DAY_MS), is_billed: true },
+    ];
+    // 2027-03-31T12:00Z.
+    verify_steps(1_806_494_400_000, "a=3/month,metered b=3/week,metered u=12/1h", steps).unwrap();
 }
 
 #[test]
@@ -957,16 +992,49 @@ impl Oracle {
         }
     }
 
+    /// Compares each grant's credits in each calendar month that is still kept.
+    fn verify_months(&self) -> TestResult {
+        let Server { rows, now_ms, .. } = &self.server;
+        let key = keys::account_key(namespace().id(), keys::type_hash(TYPE), &locate(0).1);
+        let stored = billing::Account::load(rows, namespace().id(), TYPE, &locate(0).1).unwrap();
+        let stored = billing::load_changes(rows, &key, &stored).unwrap();
+        let removed = billing::MonthsRecord::load(rows).unwrap().removed;
+        let mut month = Month::containing(self.start_ms);
+        while month.start_ms() <= *now_ms {
+            let is_kept = removed < Some(month);
+            prop_assert!(is_kept || month.end_ms() + 400 * DAY_MS <= *now_ms, "{month} is removed");
+            for account in self.accounts.values().filter(|_| is_kept) {
+                for (index, grant) in account.grants.iter().enumerate() {
+                    let found = stored.iter().find(|(stored, _)| stored.id == grant.id.to_string());
+                    let credits =
+                        found.map(|(grant, changes)| changes.derive_credits(grant, month));
+                    let expected = account.sum_month(index, month.start_ms()..month.end_ms());
+                    prop_assert_eq!(
+                        credits.unwrap_or_default(),
+                        expected,
+                        "{:?} in {}",
+                        grant,
+                        month
+                    );
+                }
+            }
+            month = Month::containing(month.end_ms());
+        }
+        Ok(())
+    }
+
     fn verify_usage_log(&mut self) -> TestResult {
         self.wait_until(self.server.now_ms + 48 * HOUR_MS);
         // Read these entries now, because they may expire before a yearly period ends.
         let earlier = self.server.read_new_usage();
+        self.verify_months()?;
         let ends = self
             .accounts
             .values()
             .flat_map(Account::build_statements)
             .map(|(period, _)| period.range_ms.end);
         self.wait_until(ends.fold(self.server.now_ms, u64::max) + HOUR_MS);
+        self.verify_months()?;
         let mut logged = BTreeMap::<_, (u64, Option<String>, Figures)>::new();
         let mut alerts = BTreeMap::<_, Vec<_>>::new();
         let mut expired = BTreeMap::<_, u64>::new();
