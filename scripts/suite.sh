@@ -64,6 +64,7 @@ case $suite in
     node_test "$@"
     ;;
   python)
+    need jq jq
     install_python_client
     cd clients/python
     "$python" -m mypy

@@ -150,7 +150,7 @@ def test_page_shows_the_whole_program(path: Path) -> None:
     assert program in code_blocks(find_page(path.stem), "python")
 
 
-@pytest.mark.parametrize("name", PAGES)
+@pytest.mark.parametrize("name", [name for name in PAGES if "```python" in PAGES[name]])
 def test_commands_print_what_the_page_shows(name: str, reader_url: str, tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(RECIPES.parent)
     (tmp_path / "tallykeep").symlink_to(Path(BINARY).resolve())

@@ -1,0 +1,79 @@
+"""Runs the recipes in ``docs/guide/recipes`` that consist of shell commands."""
+
+import json
+import os
+import subprocess
+
+from tallykeep_testing import BINARY, ROOT
+from tallykeep_testing.installed import installed_cluster
+from tallykeep_testing.markdown import code_blocks
+
+
+def read_scripts(name):
+    return code_blocks((ROOT / f"docs/guide/recipes/{name}.md").read_text(), "sh")
+
+
+def run(script, folder, **variables):
+    path = f"{os.path.dirname(BINARY)}:{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, **variables}
+    command = ["bash", "-e", "-o", "pipefail", "-c", script]
+    subprocess.run(command, cwd=folder, env=environment, check=True, timeout=120)
+
+
+def create_admin_url(cluster):
+    return cluster.create_token("admin", options=["--connection-string"])
+
+
+def describe_policies(cluster):
+    policies = json.loads(cluster.run("policy", "list", "--json"))["policies"]
+    return {
+        one["type"]: (one["limits"], [(plan["name"], plan["limits"]) for plan in one["plans"]])
+        for one in policies
+    }
+
+
+def test_production_gets_the_policies_and_plans_of_staging(tmp_path):
+    save, send = read_scripts("copy-policies")
+    with installed_cluster(1) as staging, installed_cluster(1) as production:
+        credits = "credits=0/month,timezone=Europe/Berlin,metered,soft,overage=5"
+        staging.run("policy", "put", "a b/c", "minute=60/1m,token-bucket,burst=9", credits)
+        staging.run("plans", "put", "a b/c", "pro plus", "credits=1000,overage=50", "minute=600")
+        run(save, tmp_path, TALLYKEEP_URL=create_admin_url(staging))
+        run(
+            send,
+            tmp_path,
+            PRODUCTION=production.endpoints[0],
+            TOKEN=production.create_token("admin"),
+            CURL_CA_BUNDLE=str(production.ca),
+        )
+        assert describe_policies(production) == describe_policies(staging)
+        assert len(describe_policies(production)["a b/c"][1]) == 1
+
+
+def test_new_plan_replaces_no_pending_cancellation(tmp_path):
+    (script,) = read_scripts("replace-plan")
+    with installed_cluster(1) as cluster:
+        cluster.run("policy", "put", "studio", "credits=0/month,metered")
+        for plan in ["free", "pro", "team"]:
+            cluster.run("plans", "put", "studio", plan, "credits=1000")
+        for customer, plan, pending in [
+            ("stays 'as is'", "pro", []),
+            ("cancels", "pro", ["--no-plan", "--at", "period-end"]),
+            ("downgrades", "pro", ["free", "--at", "period-end"]),
+            ("arrives", "team", ["pro", "--at", "2999-01-01"]),
+            ("other", "team", []),
+        ]:
+            cluster.run("terms", "plan", "studio", customer, plan)
+            if pending:
+                cluster.run("terms", "plan", "studio", customer, *pending)
+
+        def list_pending():
+            listed = json.loads(cluster.run("terms", "list", "studio", "--json"))["identifiers"]
+            return {one["identifier"]: one["pendingPlan"] for one in listed}
+
+        expected = list_pending()
+        expected["arrives"]["plan"] = "pro-2027"
+        expected["stays 'as is'"] = {**expected["cancels"], "plan": "pro-2027"}
+        for _ in range(2):
+            run(script, tmp_path, TALLYKEEP_URL=create_admin_url(cluster))
+            assert list_pending() == expected
