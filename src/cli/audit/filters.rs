@@ -182,7 +182,7 @@ impl Conditions {
             tenant: to_list(&self.tenant),
             written_by: to_list(&self.written_by),
             contains: self.contains.clone(),
-            ignore_case: self.ignore_case && self.contains.is_some(),
+            ignore_case: self.ignore_case,
             details: group_details(&self.detail, "--"),
             ..Filter::default()
         }

@@ -246,6 +246,9 @@ async fn shipped_event_is_found_by_what_was_sent_with_the_api_and_the_command() 
         let detail = api.post(1, "/query", filter.to_string()).await.problem(400, "invalid_field");
         assert!(detail.contains(expected), "{filter}: {detail}");
     }
+    let (code, _, stderr) =
+        cluster.command("redact --user ADA --ignore-case --reason r --yes").await;
+    assert!(code != Some(0) && stderr.contains("only with contains"), "{stderr}");
     assert_eq!(cluster.command("export --bundle --contains Ada").await.0, Some(2));
 }
 

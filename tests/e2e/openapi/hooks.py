@@ -99,7 +99,7 @@ BEYOND_SCHEMAS_TEXTS = (
     "with %2F for /",
     "no descriptor of Envoy",
     "looks like seconds",
-    "only allowed with contains",
+    "only with contains",
     "not a network",
     "by limit name",
     "the archive is exported oldest first",

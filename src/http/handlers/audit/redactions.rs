@@ -99,6 +99,12 @@ pub(crate) async fn redact_matching(api: ClientApi, body: Payload) -> HttpResult
     let new: FilteredRedaction<'_> = api::parse_strict(source.text().as_bytes())?;
     let filter = json::build_filter(&source, new.filter())?;
     validate_filter(&filter)?;
+    // A search accepts this, but here the caller would believe that other spellings of a user are erased too.
+    if new.ignore_case && filter.contains.is_none() {
+        return Err(
+            Error::invalid_field("ignoreCase: a redaction allows it only with contains").into()
+        );
+    }
     let mut filter = Filter { matches_whole_ids: true, ..filter };
     let binding = api.bindings.resolve(Class::AuditLogger, new.binding.as_deref())?;
     let mut what = describe_filter(&filter);
