@@ -225,7 +225,7 @@ pub fn history_range(account: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (prefix, end)
 }
 
-/// Hashes an account's key and a name, so that rows that outlive the account do not contain its identifier.
+/// Hashes an account's key and a name, so that a key has a fixed length and does not reveal the identifier.
 fn hash_name(account: &[u8], name: &str) -> [u8; 16] {
     // UTF-8 text never contains the byte 0xff.
     let hash = blake3::hash(&[account, &[0xff], name.as_bytes()].concat());

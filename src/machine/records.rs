@@ -16,7 +16,9 @@ use super::audit::witnesses::WitnessesRecord;
 use super::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use super::cluster::session::SessionRecord;
 use super::cluster::token::{TokenRecord, TokenTotals};
-use super::limits::billing::{Account, BillingRecord, FinishedGrant, PeriodUsage, TypeTotals};
+use super::limits::billing::{
+    Account, BillingRecord, FinishedGrant, GrantHistory, MonthsRecord, PeriodUsage, TypeTotals,
+};
 use super::limits::caps::CapsRecord;
 use super::limits::limiter::Cell;
 use super::limits::plan::PlanRecord;
@@ -34,8 +36,10 @@ tallykeep_primitives::records! {
     Expiries = Format::new("the expiries of a feed");
     Extent = Format::new("an extent of a feed");
     FinishedGrant = Format::new("a finished grant");
+    GrantHistory = Format::new("the monthly changes of a finished grant");
     KeyRecord = Format::new("an idempotency key");
     KeyTotals = Format::new("the totals of idempotency keys");
+    MonthsRecord = Format::new("the bounds of the recorded months");
     ObjectRecord = Format::new("an object");
     PeriodUsage = Format::new("a closed period");
     PlanRecord = Format::new("a plan");

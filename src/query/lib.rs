@@ -3,8 +3,8 @@
 //!
 //! Everything here is a pure function of a [`Snapshot`]: no async, no clock, no store. A query runs over *shards* in
 //! the order of their days, and in each shard over *sequence numbers*. Inside a shard, times grow with the
-//! sequence number, so a time range is a range of sequence numbers (`span.rs`), or one more for each time that the clock
-//! was set back. An index and the summaries of blocks narrow that range
+//! sequence number, so a time range is a range of sequence numbers (`span.rs`), or one in each of the shard's
+//! sorted runs. An index and the summaries of blocks narrow that range
 //! (`reader.rs`). So a position in the log is a sequence number and never
 //! a time. A cursor neither skips nor repeats an entry, even within one millisecond and while the log grows.
 //!

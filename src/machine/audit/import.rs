@@ -17,7 +17,7 @@ use std::io;
 
 use tallykeep_tlog::Event;
 
-use super::entry::entry_id;
+use super::entry::{entry_id, utc_day};
 use super::store::SortKey;
 use super::{EntryReader, EntryRecord};
 use crate::audit::{self, head, redaction};
@@ -71,9 +71,7 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
             let lookup = lookup.get_or_insert_with(|| Lookup::new(shard.number));
             match lookup.locate(&tx.rows, shard, key)? {
                 Position::Duplicate(stored) => return compare_duplicate(tx, &stored, entry),
-                Position::Earlier
-                    if *tx.version < SINCE_0_6 || shard.sorted_runs().count() >= RUNS_MAX =>
-                {
+                Position::Earlier if !has_room_for_run(tx, shard, entry.day) => {
                     return Ok(ImportStatus::Rejected(Rejection::ImportOrder));
                 }
                 Position::Earlier => begins_run = true,
@@ -128,6 +126,13 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         head::record_head_if_changed(tx, &key, Event::Imported)?;
     }
     Ok(placed)
+}
+
+/// Returns true if the shard of `day` can have another run.
+fn has_room_for_run(tx: &Transaction, shard: &Shard, day: u32) -> bool {
+    // Between live entries, each request of an import needs a run. The last is kept, so that the rest can follow the next day.
+    let kept = usize::from(day == utc_day(tx.now_ms()));
+    *tx.version >= SINCE_0_6 && shard.sorted_runs().count() + kept < RUNS_MAX
 }
 
 /// Ends the shard's last run, so that an entry with the time `at_ms` can follow. The expiry alarm stays, because entries

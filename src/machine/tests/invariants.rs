@@ -502,6 +502,7 @@ fn assert_accounts(rows: &Memory) {
     }
     let mut uncounted = BillingRecord::load(rows).unwrap().accounts;
     let mut types = BTreeMap::<_, TypeTotals>::new();
+    let is_recorded = billing::MonthsRecord::load(rows).unwrap().recorded_since_ms.is_none();
     for (key, value) in rows.table(Table::Cell) {
         let Some((namespace, ..)) = keys::split_account(key) else { continue };
         *uncounted.get_mut(&namespace).unwrap() -= 1;
@@ -520,7 +521,7 @@ fn assert_accounts(rows: &Memory) {
             assert_eq!(meter.holds, held.unwrap_or(0), "the holds must match the reservations");
             let account = Account { type_: type_.clone(), meters: vec![meter.clone()] };
             for (grant, changes) in billing::load_changes(rows, key, &account).unwrap() {
-                let is_own = meter.grants.contains(&grant);
+                let is_own = meter.grants.contains(&grant) && is_recorded;
                 for month in changes.0.keys().filter(|_| is_own) {
                     let credits = changes.derive_credits(&grant, *month);
                     let removed = credits.used + credits.expired + credits.revoked;

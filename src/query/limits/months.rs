@@ -188,7 +188,10 @@ mod tests {
 
         fn tick_at(&mut self, steady_ms: u64) {
             self.steady_ms = steady_ms;
-            while matches!(self.apply(Command::Tick), Outcome::Ticked(done) if done.more) {}
+            self.apply(Command::Tick);
+            while schedule::next_due_ms(&self.rows, steady_ms).unwrap().is_some() {
+                self.apply(Command::Tick);
+            }
         }
 
         fn status(&self, text: &str) -> MonthStatus {

@@ -38,7 +38,7 @@ pub struct Sizes {
 }
 
 /// Returns an object's sizes and alarm time from its record, without reading cells. A shard's alarm time is when its
-/// oldest entry reaches the age `retention_ms`. It is later if that entry was already older when it was imported.
+/// first entry reaches the age `retention_ms`. It is later if that entry was already older when it was imported.
 fn sizes(record: &ObjectRecord, retention_ms: u64) -> Sizes {
     match &record.state {
         ObjectState::Limiter(LimiterSize { cells, bytes }) => {

@@ -104,18 +104,25 @@ async fn day_takes_256_runs_between_live_entries_and_the_error_says_so() {
     let log =
         async || api.post(1, "/log", json!({"type": "live", "action": "a"}).to_string()).await;
     log().await;
-    // All entries have the same time, so only their ids separate the runs.
-    let entries = Vec::from_iter((0..256).rev().map(|number| (at_ms, format!("e{number:03}"))));
-    for part in entries[..255].chunks(15) {
-        assert!(import(api, part).await.iter().all(|result| result["imported"] == true));
-        log().await;
+    // All entries of a day have the same time, so only their ids separate the runs. Today begins with a live run, and its last
+    // run is kept.
+    for (at_ms, runs) in [(at_ms, 254), (at_ms - HOUR_MS, 256)] {
+        let entries =
+            Vec::from_iter((0..=runs).rev().map(|number| (at_ms, format!("e{number:03}"))));
+        for part in entries[..runs].chunks(32) {
+            assert!(import(api, part).await.iter().all(|result| result["imported"] == true));
+            log().await;
+        }
+        let results = import(api, &entries).await;
+        assert!(results[..runs].iter().all(|result| result["imported"] == false));
+        assert_eq!(results[runs]["code"], "import_order");
+        assert!(results[runs].to_string().contains("256 sorted runs"), "{}", results[runs]);
+        assert_eq!(
+            export(api, &format!("startTime={at_ms}&endTime={at_ms}")).await,
+            entries[..runs]
+        );
     }
-    let results = import(api, &entries).await;
-    assert!(results[..255].iter().all(|result| result["imported"] == false));
-    assert_eq!(results[255]["code"], "import_order");
-    assert!(results[255].to_string().contains("256 sorted runs"), "{}", results[255]);
-    assert_eq!(export(api, &format!("startTime={at_ms}&endTime={at_ms}")).await, entries[..255]);
-    assert_eq!(export(api, "type=live").await.len(), 18);
+    assert_eq!(export(api, "type=live").await.len(), 17);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

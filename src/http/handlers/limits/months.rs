@@ -94,8 +94,8 @@ fn check_status(month: Month, status: MonthStatus) -> Result<()> {
             format!("{month} is no longer kept, because it has passed the usage retention")
         }
         MonthStatus::Unrecorded(since_ms) => format!(
-            "{month} began before the cluster's switch to 0.6 at {}, and the credits that were granted earlier have no \
-             monthly figures until then. The first complete month is {}",
+            "{month} began before the cluster's switch to 0.6 at {}, and credits had been granted by then. The first month with \
+             figures is {}",
             format_seconds(since_ms),
             Month::containing(Month::containing(since_ms - 1).end_ms()),
         ),

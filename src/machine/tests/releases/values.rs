@@ -75,6 +75,8 @@ fn encode_rows() -> Vec<(&'static str, BTreeSet<String>)> {
         encode_all(records::USAGE),
         encode_all(records::VERSION),
         encode_all(limits::caps::CapsRecord::FORMAT),
+        encode_all(limits::billing::GrantHistory::FORMAT),
+        encode_all(limits::billing::MonthsRecord::FORMAT),
     ];
     let formats = fs::read_to_string("records.rs").unwrap().matches("Format::new").count();
     assert_eq!(rows.len(), formats, "append each new format of records.rs to this list");
