@@ -246,11 +246,15 @@ fn read_line(file: &mut impl BufRead, line_number: u64) -> io::Result<Option<Vec
     file.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
     match line.pop() {
         None => Ok(None),
+        Some(b'\n') if line.last().is_none_or(u8::is_ascii_whitespace) => Err(invalid_line_error(
+            line_number,
+            "a bundle allows no empty line, and no CRLF or other blank space at the end of a line",
+        )),
         Some(b'\n') => Ok(Some(line)),
         Some(_) if line.len() as u64 + 1 == LINE_BYTES_MAX => {
             Err(invalid_line_error(line_number, "too long"))
         }
-        Some(_) => Err(invalid_line_error(line_number, "unexpected end of file")),
+        Some(_) => Err(invalid_line_error(line_number, "unexpected end of file: no final newline")),
     }
 }
 

@@ -139,7 +139,8 @@ impl TrustPolicy {
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut policy = Self { logs: Vec::new(), rules: Vec::new(), quorum: None, recovery: None };
         let mut has_quorum = false;
-        for (number, line) in (1..).zip(text.split('\n')) {
+        // Mail and editors add blank space, such as CR, to the ends of lines. It cannot hide a rule.
+        for (number, line) in (1..).zip(text.lines().map(str::trim_end)) {
             let words: Vec<_> = line.split([' ', '\t']).filter(|word| !word.is_empty()).collect();
             let read = match words[..] {
                 _ if line.contains(|one: char| one.is_ascii_control() && one != '\t') => {
@@ -422,7 +423,7 @@ mod tests {
             (text.replace("quorum majority", "group again any node1"), "listed twice"),
             (text.clone() + &text.lines().nth(1).unwrap().replace(" node1", " x"), "listed twice"),
             (text.replace("majority 2", "majority +2"), "line 5"),
-            (text.replace("\nquorum", "\n# \r\nquorum"), "control character"),
+            (text.replace("\nquorum", "\n# \rquorum"), "control character"),
             (text.replace("witness node2", "witness node1"), "line 3"),
             (format!("{text}quorum none\n"), "line 7"),
         ] {

@@ -118,10 +118,13 @@ impl Input {
             _ => Some(copy_to_temp(File::open(path)?)?),
         };
         let mut file = open(copy.as_ref().map_or(path, NamedTempFile::path))?;
-        let kind = match file.fill_buf()?.first() {
-            Some(b'{') => Kind::Bundle(Reader::new(file)?.header().clone()),
+        let kind = match file.fill_buf()? {
+            [b'{', ..] => Kind::Bundle(Reader::new(file)?.header().clone()),
+            [0xef, 0xbb, 0xbf, b'{', ..] => {
+                return Err(invalid_data("a bundle allows no byte order mark"));
+            }
             _ => {
-                let proof = read_text(file).ok().and_then(|text| Proof::parse(&text));
+                let proof = read_text(file).ok().and_then(|text| parse_receipt(&text));
                 Kind::Receipt(proof.ok_or_else(|| invalid_data("neither a receipt nor a bundle"))?)
             }
         };
@@ -172,6 +175,13 @@ impl Input {
     }
 }
 
+/// Parses a receipt without the blank space that mail and editors add. No signed line ends with blank space, and the
+/// signatures are checked against the restored text.
+fn parse_receipt(text: &str) -> Option<Proof> {
+    let lines = text.trim().lines().flat_map(|line| [line.trim_end(), "\n"]);
+    Proof::parse(&lines.collect::<String>())
+}
+
 /// Opens a file, which may be compressed with gzip.
 fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut file = BufReader::new(File::open(path)?);
@@ -187,11 +197,12 @@ fn copy_to_temp(mut pipe: impl Read) -> io::Result<NamedTempFile> {
     Ok(file)
 }
 
-/// Reads a short file, such as a receipt or a trust policy.
+/// Reads a short file, such as a receipt or a trust policy, without its byte order mark.
 pub(super) fn read_text(file: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     if file.take(LINE_BYTES_MAX).read_to_end(&mut bytes)? as u64 == LINE_BYTES_MAX {
         return Err(invalid_data("the file is too long"));
     }
-    String::from_utf8(bytes).map_err(|_| invalid_data("the file is not UTF-8"))
+    let text = str::from_utf8(&bytes).map_err(|_| invalid_data("the file is not UTF-8"))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }

@@ -7,7 +7,7 @@ use tallykeep_tlog::bundle::{Header, Line};
 use tallykeep_tlog::{Event, Proof, ReceiptPayload, TrustPolicy};
 
 use super::cluster::{Cluster, DAY_MS};
-use super::{Period, assert_proven, verdict};
+use super::{Period, assert_proven, assert_rejected, verdict};
 
 /// Returns a cluster with an entry of each kind: expired, intact, redacted, imported, and redacted after import.
 fn cluster(seed: u8) -> Cluster {
@@ -121,11 +121,14 @@ fn unsigned(mut proof: Proof) -> Vec<u8> {
 }
 
 /// Returns the contents of a receipt or bundle without signatures, in a form that tests can
-/// compare. Panics if the receipt or the bundle's header is not canonically encoded.
+/// compare. Panics if the receipt or the bundle's header is not canonically encoded, apart
+/// from blank space around a receipt and at the ends of its lines.
 fn unsigned_contents(file: &[u8]) -> Vec<Vec<u8>> {
     let text = std::str::from_utf8(file).unwrap();
-    if let Some(proof) = Proof::parse(text) {
-        assert_eq!(proof.to_text(), text);
+    let trimmed: String =
+        text.trim().lines().map(|line| line.trim_end().to_owned() + "\n").collect();
+    if let Some(proof) = Proof::parse(&trimmed) {
+        assert_eq!(proof.to_text(), trimmed);
         return vec![unsigned(proof)];
     }
     let mut lines = text.strip_suffix('\n').unwrap().split('\n');
@@ -215,6 +218,33 @@ fn verifier_rejects_every_mutation_that_changes_the_meaning_of_a_receipt() {
             &text,
             byte_mutations(text.as_bytes()).chain(line_mutations(&text)).chain(inside),
         );
+    }
+}
+
+#[test]
+fn a_receipt_and_a_trust_policy_survive_mail_and_a_bundle_names_the_damage() {
+    let cluster = cluster(10);
+    let policy = cluster.policy(false);
+    type Edit = fn(&str) -> String;
+    let edits: [(Edit, &str); 5] = [
+        (|text| text.replace('\n', "\r\n"), "CRLF"),
+        (|text| text.replace('\n', " \t\n"), "blank space"),
+        (|text| format!("{text}\n \r\n"), "empty line"),
+        (|text| text.trim_end().to_owned(), "no final newline"),
+        (|text| format!("\u{feff}{text}"), "byte order mark"),
+    ];
+    for (edit, cause) in edits {
+        let verify = |file: String| verdict(&policy, &[file], false, Period::default());
+        assert_proven(verify(edit(&cluster.receipt(1, 1).to_text())), "Proven");
+        assert_rejected(verify(edit(&cluster.bundle(1, 0))), cause);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let receipt = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, edit(&policy)).unwrap();
+        std::fs::write(&receipt, cluster.receipt(1, 1).to_text()).unwrap();
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tallykeep-verify"));
+        let output =
+            command.arg("--trust-policy").args([file.path(), receipt.path()]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
     }
 }
 
