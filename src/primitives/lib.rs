@@ -18,6 +18,7 @@ pub mod error;
 pub mod integrity;
 pub mod layout;
 pub mod limit;
+pub mod mapping;
 pub mod month;
 mod named_enum;
 pub mod present;

@@ -94,6 +94,22 @@ pub fn parse_anchor(text: &str, zone: Option<&TimeZone>) -> Result<u64, String> 
     }
 }
 
+/// Checks the time of an imported entry. A time in 1970 comes from a wrong unit or a missing value, and could not be
+/// corrected later.
+///
+/// # Errors
+/// A message with the conversion that is probably needed.
+pub fn check_import_time(at_ms: u64) -> Result<u64, String> {
+    const YEAR_1971_MS: u64 = 365 * 24 * 60 * 60 * 1000;
+    let cause = match at_ms {
+        YEAR_1971_MS..=TIME_MS_MAX => return Ok(at_ms),
+        _ if TimeMs::SECONDS.contains(&at_ms) => "looks like seconds, so multiply it by 1000",
+        ..YEAR_1971_MS => "is before 1971",
+        _ => "is too large, so divide microseconds by 1000, and nanoseconds by 1000000",
+    };
+    Err(format!("timestamp: expected milliseconds since the Unix epoch, but this time {cause}"))
+}
+
 /// Formats a time as `2021-10-18T12:00:00.000Z`, or as a number if it is too large for a date.
 pub fn format_millis(ms: u64) -> String {
     format_rfc3339(ms, SecondsFormat::Millis)

@@ -44,7 +44,7 @@ pub struct ImportedEntry {
     /// The entry's id, which is kept.
     #[schemars(regex(pattern = r"^[A-Za-z0-9_-]{1,64}$"))]
     pub id: String,
-    /// The entry's time, which is kept, in ms since the Unix epoch.
+    /// The entry's time, which is kept, in ms since the Unix epoch. A time before 1971 is rejected.
     pub timestamp: EntryTimeMs,
     /// The entry's fields other than `id` and `timestamp`.
     #[serde(flatten)]

@@ -101,9 +101,13 @@ pub fn log(body: &[u8]) -> Verdict {
 
     // Add an id and a timestamp, as in an exported entry. Importing the result must not change a
     // single byte.
-    let body = [br#"{"id":"a-1","timestamp":7,"#, &members[..], b"}"].concat();
+    let body = [br#"{"id":"a-1","timestamp":1700000000000,"#, &members[..], b"}"].concat();
     assert_json(&body);
-    let imported = ParsedImport { at_ms: 7, indexed: indexed.clone(), body: body.clone().into() };
+    let imported = ParsedImport {
+        at_ms: 1_700_000_000_000,
+        indexed: indexed.clone(),
+        body: body.clone().into(),
+    };
     assert_eq!(fuzzing::parse_import(&body), Ok(imported));
 
     // Compare the fields with those that serde_json finds, if it can parse the entry. Unlike the

@@ -4,8 +4,9 @@ use bytes::Bytes;
 
 use tallykeep_machine::IndexedFields;
 use tallykeep_primitives::altered::{Entry, Source};
-use tallykeep_primitives::bounds::{ENTRY_ID_BYTES_MAX, TIME_MS_MAX};
+use tallykeep_primitives::bounds::ENTRY_ID_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::time::check_import_time;
 
 use super::entry::{TenantRule, invalid_entry};
 
@@ -25,7 +26,7 @@ pub struct ParsedImport {
 ///
 /// # Errors
 /// Any error of [`super::parse_log_body`]; also `invalid_field` if `id` does not consist of 1 to [`ENTRY_ID_BYTES_MAX`]
-/// letters, digits, `-` and `_`, or `timestamp` is not a JSON integer from 0 to [`TIME_MS_MAX`].
+/// letters, digits, `-` and `_`, or `timestamp` is not a JSON integer that [`check_import_time`] accepts.
 pub fn parse_import(body: &[u8]) -> Result<ParsedImport> {
     let source = Source::new(body);
     let (entry, [id, time]) = Entry::parse_imported(&source).map_err(invalid_entry)?;
@@ -34,11 +35,10 @@ pub fn parse_import(body: &[u8]) -> Result<ParsedImport> {
             "id: expected a string of 1 to {ENTRY_ID_BYTES_MAX} letters, digits, - and _, or an integer"
         ))
     })?;
-    let at_ms = time.and_then(self::parse_timestamp).ok_or_else(|| {
-        Error::invalid_field(format!(
-            "timestamp: expected an integer from 0 to {TIME_MS_MAX}, in ms"
-        ))
+    let at_ms = time.and_then(|time| time.parse().ok()).ok_or_else(|| {
+        Error::invalid_field("timestamp: expected an integer, in ms since the Unix epoch")
     })?;
+    check_import_time(at_ms).map_err(Error::invalid_field)?;
     let head = format!(r#"{{"id":"{id}","timestamp":{at_ms},"#);
     let body = [head.as_bytes(), &entry.members, b"}"].concat();
     // Only the importer vouches for the entry's `writtenBy`, so it must not be found among the entries of that token.
@@ -55,10 +55,6 @@ fn parse_id(value: &str) -> Option<String> {
     is_id.then_some(text)
 }
 
-fn parse_timestamp(value: &str) -> Option<u64> {
-    serde_json::from_str(value).ok().filter(|ms| *ms <= TIME_MS_MAX)
-}
-
 #[cfg(test)]
 mod tests {
 
@@ -70,28 +66,30 @@ mod tests {
     #[test]
     fn importing_an_exported_entry_preserves_its_text() {
         for text in [
-            format!(r#"{{"id":"{UUID}","timestamp":17,"type":"t","action":"a\/b","details":{{}}}}"#),
-            format!(r#"{{"id":"{DIGITS}","timestamp":0,"type":"t","userId":null,"action":"a"}}"#),
+            format!(r#"{{"id":"{UUID}","timestamp":1700000000000,"type":"t","action":"a\/b","details":{{}}}}"#),
+            format!(r#"{{"id":"{DIGITS}","timestamp":31536000000,"type":"t","userId":null,"action":"a"}}"#),
             r#"{"id":"abc123","timestamp":253402300799999,"z":[1.0,{"é":2E+1}],"ip":"::1","type":"t","action":"a","userId":"u","details":{"t":"\u0007","n":9007199254740993},"clientTime":1,"clientId":{}}"#.into(),
         ] {
             let entry = parse_import(text.as_bytes()).unwrap();
             assert_eq!(entry.body, text);
         }
-        let spaced =
-            r#" { "ty\u0070e" : "t", "timestamp" : 5 , "action":"a", "\u0069d":"\u0061" } "#;
+        let spaced = r#" { "ty\u0070e" : "t", "timestamp" : 1700000000000 , "action":"a", "\u0069d":"\u0061" } "#;
         let entry = parse_import(spaced.as_bytes()).unwrap();
-        assert_eq!(entry.body, r#"{"id":"a","timestamp":5,"ty\u0070e":"t","action":"a"}"#);
-        assert_eq!(entry.at_ms, 5);
-        let numbered = br#"{"id":7,"timestamp":5,"type":"t","action":"a","userId":42,"tenant":3}"#;
-        let stored =
-            r#"{"id":"7","timestamp":5,"type":"t","action":"a","userId":"42","tenant":"3"}"#;
+        assert_eq!(
+            entry.body,
+            r#"{"id":"a","timestamp":1700000000000,"ty\u0070e":"t","action":"a"}"#
+        );
+        assert_eq!(entry.at_ms, 1_700_000_000_000);
+        let numbered =
+            br#"{"id":7,"timestamp":1700000000000,"type":"t","action":"a","userId":42,"tenant":3}"#;
+        let stored = r#"{"id":"7","timestamp":1700000000000,"type":"t","action":"a","userId":"42","tenant":"3"}"#;
         assert_eq!(parse_import(numbered).unwrap().body, stored);
         assert_eq!(entry.indexed, [Some("t".into()), Some("a".into()), None, None, None, None]);
     }
 
     #[test]
     fn import_sanitizes_invalid_values_but_leaves_already_sanitized_entries_unchanged() {
-        let head = format!(r#"{{"id":"{UUID}","timestamp":1,"type":"t","action":"a""#);
+        let head = format!(r#"{{"id":"{UUID}","timestamp":1700000000000,"type":"t","action":"a""#);
         let listed = r#""altered":[{"path":"/userId","how":"escaped"}]}"#;
         let logged = format!(r#"{head},"userId":"a\\u000a","details":{{}},{listed}"#);
         assert_eq!(parse_import(logged.as_bytes()).unwrap().body, logged);
@@ -116,13 +114,24 @@ mod tests {
         let long = "x".repeat(ENTRY_ID_BYTES_MAX + 1);
         for (body, code, part) in [
             ("[]".into(), "malformed_json", "a JSON object"),
-            (with(r#""id":"a""#), "invalid_field", "timestamp: expected an integer from 0"),
-            (with(r#""timestamp":1"#), "invalid_field", "id: expected a string of 1 to 64"),
-            (with(r#""id":7.5,"timestamp":1"#), "invalid_field", "id: expected"),
-            (with(r#""id":"","timestamp":1"#), "invalid_field", "id: expected"),
-            (with(r#""id":"a b","timestamp":1"#), "invalid_field", "id: expected"),
-            (with(&format!(r#""id":"{long}","timestamp":1"#)), "invalid_field", "id: expected"),
+            (with(r#""id":"a""#), "invalid_field", "timestamp: expected an integer"),
+            (
+                with(r#""timestamp":1700000000000"#),
+                "invalid_field",
+                "id: expected a string of 1 to 64",
+            ),
+            (with(r#""id":7.5,"timestamp":1700000000000"#), "invalid_field", "id: expected"),
+            (with(r#""id":"","timestamp":1700000000000"#), "invalid_field", "id: expected"),
+            (with(r#""id":"a b","timestamp":1700000000000"#), "invalid_field", "id: expected"),
+            (
+                with(&format!(r#""id":"{long}","timestamp":1700000000000"#)),
+                "invalid_field",
+                "id: expected",
+            ),
             (with(r#""id":"a","timestamp":1.0"#), "invalid_field", "timestamp: expected"),
+            (with(r#""id":"a","timestamp":1700000000"#), "invalid_field", "looks like seconds"),
+            (with(r#""id":"a","timestamp":0"#), "invalid_field", "before 1971"),
+            (with(r#""id":"a","timestamp":31535999999"#), "invalid_field", "before 1971"),
             (with(r#""id":"a","timestamp":-1"#), "invalid_field", "timestamp: expected"),
             (
                 with(r#""id":"a","timestamp":253402300800000"#),
@@ -130,11 +139,15 @@ mod tests {
                 "timestamp: expected",
             ),
             (
-                r#"{"id":"a","timestamp":1,"type":"t"}"#.into(),
+                r#"{"id":"a","timestamp":1700000000000,"type":"t"}"#.into(),
                 "invalid_field",
                 "action must be a non-empty string",
             ),
-            (r#"{"id":"a","timestamp":1,"type":null}"#.into(), "invalid_field", "type must be"),
+            (
+                r#"{"id":"a","timestamp":1700000000000,"type":null}"#.into(),
+                "invalid_field",
+                "type must be",
+            ),
         ] {
             let error = parse_import(body.as_bytes()).unwrap_err();
             assert_eq!(error.code.as_str(), code, "{body}: {error}");

@@ -6,12 +6,10 @@
 
 use std::borrow::Cow;
 
-use serde_json::Value;
-use serde_json::value::RawValue;
-
 use tallykeep_machine::Field;
-use tallykeep_primitives::altered::{Source, decode_latin1, is_nonempty_string, parse_tenant};
+use tallykeep_primitives::altered::{Source, decode_latin1, parse_tenant};
 use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::mapping::{evaluate_rule, map_field, quote, value_at};
 
 use super::entry::{LogEntry, TenantRule, parse_entry};
 use super::{Entries, is_json, split_entries, split_lines};
@@ -21,8 +19,6 @@ use crate::bounds::POINTER_STEPS_MAX;
 
 /// The entry fields that rules in the query string can add to an event from a log shipper.
 const MAPPED_FIELDS: [&str; 4] = ["type", "action", "userId", "ip"];
-/// The value of `type` or `action` if neither a rule nor the event provides one.
-const UNKNOWN: &str = "\"unknown\"";
 
 /// Rules from the query string that convert an event (arbitrary JSON from a log shipper) into an audit entry.
 #[derive(Clone, Debug, Default)]
@@ -158,16 +154,7 @@ impl Mapping {
         let Ok(own) = source.field_values(MAPPED_FIELDS) else { return event.into() };
         let mut added = Vec::new();
         for ((name, rule), own) in MAPPED_FIELDS.into_iter().zip(&self.members).zip(own) {
-            let is_required = matches!(name, "type" | "action");
-            let value = match rule.as_deref().and_then(|rule| evaluate_rule(rule, event)) {
-                // `type` and `action` must be non-empty strings.
-                Some(value) if is_required && !value.starts_with(b"\"") => {
-                    quote(&String::from_utf8_lossy(&value))
-                }
-                Some(value) if !is_required || value != b"\"\"" => value,
-                _ if is_required && !own.is_some_and(is_nonempty_string) => UNKNOWN.into(),
-                _ => continue,
-            };
+            let Some(value) = map_field(name, rule.as_deref(), event, own) else { continue };
             if own.is_none_or(|own| source.original_bytes(own) != value) {
                 added.push((name, value));
             }
@@ -186,11 +173,6 @@ fn wrap_in_object(item: &[u8]) -> Vec<u8> {
     prepend_fields(&[("value", value)], b"{}")
 }
 
-/// Encodes `text` as a JSON string.
-fn quote(text: &str) -> Vec<u8> {
-    Value::from(text).to_string().into_bytes()
-}
-
 /// Inserts fields at the beginning of a JSON object, because the first of several fields with one name keeps that name.
 /// Returns anything but an object unchanged.
 fn prepend_fields(fields: &[(&str, Vec<u8>)], object: &[u8]) -> Vec<u8> {
@@ -204,31 +186,6 @@ fn prepend_fields(fields: &[(&str, Vec<u8>)], object: &[u8]) -> Vec<u8> {
     }
     extended.extend_from_slice(rest);
     extended
-}
-
-/// Returns the JSON value that a mapping rule produces: the value in `event` if the rule is a JSON Pointer, and
-/// otherwise the rule itself as a string.
-fn evaluate_rule(rule: &str, event: &[u8]) -> Option<Vec<u8>> {
-    match rule.starts_with('/') {
-        true => value_at(event, rule).map(<[u8]>::to_vec),
-        false => Some(quote(rule)),
-    }
-}
-
-/// Returns the JSON of the value at a JSON Pointer (RFC 6901), or `None` if the value is missing or `null`.
-fn value_at<'a>(mut value: &'a [u8], pointer: &str) -> Option<&'a [u8]> {
-    for step in pointer.split('/').skip(1) {
-        let step = step.replace("~1", "/").replace("~0", "~");
-        let source = Source::new(value);
-        value = if value.trim_ascii_start().starts_with(b"[") {
-            let items: Vec<&RawValue> = serde_json::from_str(source.text()).ok()?;
-            source.original_bytes(items.get(step.parse::<usize>().ok()?)?.get())
-        } else {
-            let [found] = source.field_values([&*step]).ok()?;
-            source.original_bytes(found?)
-        };
-    }
-    (value != b"null").then_some(value)
 }
 
 #[cfg(test)]
