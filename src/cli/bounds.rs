@@ -48,6 +48,8 @@ pub const LOG_BATCH_LINGER: Duration = Duration::from_millis(200);
 pub const PRINTED_ERRORS_MAX: u64 = 10;
 /// How long `tallykeep import` retries one request.
 pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often `tallykeep import` prints its progress if standard error is not a terminal.
+pub const IMPORT_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum size of an entry that `tallykeep import` sends, in bytes of JSON.
 pub const IMPORT_ROW_BYTES_MAX: usize = BODY_BYTES_MAX - 1024;
 /// Maximum total size of the entries in one import request, in bytes. A single entry may exceed it.

@@ -171,6 +171,42 @@ async fn export_and_import_round_trip_preserves_entries_exactly() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_spreadsheet_is_previewed_and_imported_alike_in_utf8_and_windows_1252() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let cluster = TestCluster::start_single().await;
+    let at_ms = days_ago_ms(2);
+    let save = |name, note: &[u8]| {
+        let (header, time) = ("\"No\";\"When\";\"What\";\"Note\"\r\n", iso(at_ms));
+        write(
+            &dir,
+            name,
+            [format!("{header}1;{time};paid;").as_bytes(), note, b"\r\n;;;\r\n"].concat(),
+        )
+    };
+    let note = "“résumé” – 20 €";
+    let utf8 = save("utf8.csv", note.as_bytes());
+    let windows = save("windows.csv", b"\x93r\xe9sum\xe9\x94 \x96 20 \x80");
+    let mapping: Vec<_> =
+        "--id /No --time /When --type sheet --action /What --details /Note".split(' ').collect();
+    let with = |flags: &[&'static str]| [&mapping[..], flags].concat();
+
+    let (code, _, stderr) = import(&cluster, &windows, &with(&["--skip-invalid"])).await;
+    assert!(
+        code != Some(0) && stderr.contains("line 2") && stderr.contains("--encoding"),
+        "{stderr}"
+    );
+    let (_, preview, _) = import(&cluster, &utf8, &with(&["--dry-run"])).await;
+    assert_eq!(preview["firstEntry"]["details"]["value"], note);
+    assert_eq!(preview["timeRange"], json!([at_ms, at_ms]));
+    assert_eq!(preview["altered"], json!({"details": 1}));
+    let (_, summary, _) = import(&cluster, &windows, &with(&["--encoding", "windows-1252"])).await;
+    assert_counts(&summary, &[("imported", 1)]);
+    assert_eq!(parse_json(&export(cluster.api(), 1, "ndjson").await), preview["firstEntry"]);
+    let (_, summary, _) = import(&cluster, &utf8, &mapping).await;
+    assert_counts(&summary, &[("alreadyThere", 1)]);
+}
+
 /// Asserts that:
 ///
 /// - the export contains every line of `history` unchanged;
@@ -309,6 +345,9 @@ async fn assert_expired_entries_are_skipped_or_kept(cluster: &TestCluster, dir: 
 }
 
 async fn assert_endpoint_validates_requests(api: &Api) {
+    let seconds = format!(r#"{{"entries":[{}]}}"#, line("seconds", now_ms() / 1000, ""));
+    let response = api.post(1, "/admin/import?keepExpired=true", seconds).await;
+    assert_eq!(response.json()["results"][0]["code"], "invalid_field");
     let entry = line("wrong", days_ago_ms(1), "");
     let body = format!(r#"{{"entries":[{entry}]}}"#);
     for (path, body, code) in [

@@ -1,4 +1,4 @@
-//! Parses the JSON export, `{"entries":[…],"count":n}`, one entry at a time.
+//! Parses the JSON export, `{"entries":[…],"count":n}`, or an array of rows, one entry at a time.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -10,29 +10,44 @@ use serde_json::value::RawValue;
 
 use tallykeep_primitives::codec::invalid_data;
 
-use super::rows::{Entry, Row, RowCallback};
+use super::columns::{Mapping, Origin};
+use super::rows::{Row, RowCallback};
 
 /// Calls the callback `on_row` for every entry of a JSON export. Entries are numbered from 1.
 ///
 /// # Errors
 /// If the export is incomplete: it is not valid JSON, has no `entries` field, or the number of entries differs from
 /// `count`.
-pub(super) fn read_rows(input: impl Read, on_row: RowCallback<'_>) -> io::Result<()> {
-    let mut entries = EntriesVisitor { on_row, failed: None };
+pub(super) fn read_rows(
+    input: impl Read,
+    mapping: &mut Mapping<'_>,
+    on_row: RowCallback<'_>,
+) -> io::Result<()> {
+    let on_entry = &mut |number, text: &str| {
+        on_row(Row { number, entry: mapping.convert(text, Origin::Json) })
+    };
+    let mut entries = EntriesVisitor { on_entry, failed: None };
     let mut json = serde_json::Deserializer::from_reader(input);
-    let read = json.deserialize_map(ExportVisitor(&mut entries)).and_then(|()| json.end());
-    let invalid = |error| invalid_data(format!("incomplete or invalid JSON export: {error}"));
+    let read = json.deserialize_any(ExportVisitor(&mut entries)).and_then(|()| json.end());
+    let invalid = |error: serde_json::Error| match error.is_io() {
+        true => error.into(),
+        false => invalid_data(format!("incomplete or invalid JSON: {error}")),
+    };
     entries.failed.map_or(read.map_err(invalid), Err)
 }
 
-/// A serde visitor for the outer object of a JSON export.
+/// A serde visitor for the outermost value of a file.
 struct ExportVisitor<'a, 'b>(&'a mut EntriesVisitor<'b>);
 
 impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
     type Value = ();
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object with the field entries")
+        formatter.write_str("an array, or an object with the field entries")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, elements: A) -> Result<(), A::Error> {
+        self.0.visit_seq(elements).map(drop)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
@@ -63,8 +78,9 @@ impl<'de> Visitor<'de> for ExportVisitor<'_, '_> {
 
 /// A visitor for the `entries` array, which returns the number of entries.
 struct EntriesVisitor<'a> {
-    on_row: RowCallback<'a>,
-    /// The error of `on_row`, which serde cannot propagate.
+    /// Receives the number and the text of each entry.
+    on_entry: &'a mut dyn FnMut(u64, &str) -> io::Result<()>,
+    /// The error of `on_entry`, which serde cannot propagate.
     failed: Option<io::Error>,
 }
 
@@ -87,8 +103,7 @@ impl<'de> Visitor<'de> for &mut EntriesVisitor<'_> {
         let mut number = 0;
         while let Some(text) = elements.next_element::<Box<RawValue>>()? {
             number += 1;
-            let entry = Entry::parse(text.get().as_bytes());
-            if let Err(error) = (self.on_row)(Row { number, entry }) {
+            if let Err(error) = (self.on_entry)(number, text.get()) {
                 self.failed = Some(error);
                 return Err(A::Error::custom("interrupted"));
             }
@@ -99,14 +114,17 @@ impl<'de> Visitor<'de> for &mut EntriesVisitor<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rows::tests::rows;
+    use super::super::tests::rows;
 
     #[test]
     fn json_import_returns_each_entry_with_its_position_and_original_text() {
-        let text = r#" {"entries": [{"id":"a","timestamp":1, "x":1.0},7 ],"count":2} "#;
-        let (_, rows) = rows(text).unwrap();
+        let text = r#" {"entries": [{"id":"a","timestamp":1700000000000, "x":1.0},7 ],"count":2} "#;
+        let rows = rows(text, "").unwrap();
         assert_eq!(rows.len(), 2);
-        assert_eq!(rows[0].entry.as_ref().unwrap().text, br#"{"id":"a","timestamp":1, "x":1.0}"#);
+        assert_eq!(
+            rows[0].entry.as_ref().unwrap().text,
+            r#"{"id":"a","timestamp":1700000000000,"x":1.0}"#
+        );
         assert_eq!((rows[1].number, rows[1].entry.is_err()), (2, true));
     }
 
@@ -119,7 +137,7 @@ mod tests {
             (r#"{"entries":[],"entries":[]}"#, "duplicate field"),
             (r#"{"entries":[]} x"#, "trailing"),
         ] {
-            let error = rows(text).unwrap_err();
+            let error = rows(text, "").unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");
         }
     }

@@ -1,21 +1,28 @@
-//! `tallykeep import`: loads the entries of an export into the audit log, with their ids and times.
+//! `tallykeep import`: loads the rows of a table or an export into the audit log, with their ids and times.
 //!
-//! The files are read once, in bounded memory, and sorted together by time and id, because a shard accepts imported entries only
-//! in that order (`machine/audit/import.rs`). Meanwhile the cluster validates every row, so that an invalid row is found
-//! before anything is loaded. Then the entries are sent, one request after the other. Each request can be retried at
-//! any node, because existing entries are not added twice.
+//! The files are read once, in bounded memory, and sorted together by time and id, because each entry that is out of order
+//! begins a new sorted run, and a day has only so many (`machine/audit/import.rs`). Meanwhile the cluster validates every
+//! row, so that an invalid row is found before anything is loaded. Then the entries are sent, one request after the other.
+//! Each request can be retried at any node, because existing entries are not added twice.
 
+mod columns;
 mod csv;
 mod json;
+mod preview;
 mod rows;
 mod send;
 mod sort;
 mod summary;
+#[cfg(test)]
+mod tests;
+mod text;
+mod values;
 
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use encoding_rs::Encoding;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
@@ -36,7 +43,7 @@ use sort::{SortEntry, Sorter};
 /// Arguments of `tallykeep import`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// The exported files, in any order, or - for standard input.
+    /// The files, in any order, or - for standard input.
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
     /// The binding to import into. The default is the one that `/log` writes to.
@@ -45,7 +52,13 @@ pub struct Args {
     /// Format of the files. By default, it is detected from the content.
     #[arg(long, value_enum)]
     pub format: Option<Format>,
-    /// How CSV cells are escaped, as in the X-Csv-Escape header of the export.
+    /// Encoding of the files that have no byte order mark, such as windows-1252.
+    #[arg(long, default_value = "utf-8", value_parser = text::parse_encoding)]
+    pub encoding: &'static Encoding,
+    /// The columns that become the fields of an entry.
+    #[command(flatten)]
+    pub rules: columns::Rules,
+    /// How the cells of CSV with tallykeep's column names are escaped, as in the X-Csv-Escape header of the export.
     #[arg(long, value_enum, default_value = "apostrophe-v1")]
     pub csv_escape: CsvEscape,
     /// Skip invalid rows. By default, one invalid row stops the whole import.
@@ -61,7 +74,7 @@ pub struct Args {
     /// Days with such entries are kept for one full retention period from now.
     #[arg(long)]
     pub keep_expired: bool,
-    /// Show the result that the import would have, without importing anything.
+    /// Show the result, the first entry and the range of dates, without importing anything.
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -117,8 +130,8 @@ type Batches = mpsc::Receiver<Batch>;
 async fn send_all(sender: &mut Sender<'_>, mut batches: Batches) -> Result<(), Error> {
     while let Some(batch) = batches.recv().await {
         sender.send(batch).await?;
-        // Stop when a quota is exceeded. If smaller, later entries were added, the rejected entry could never be
-        // imported.
+        sender.report_progress();
+        // Stop when a quota is exceeded, so that a repeated import continues in sorted order.
         if sender.summary.over_quota > 0 {
             break;
         }
@@ -127,7 +140,7 @@ async fn send_all(sender: &mut Sender<'_>, mut batches: Batches) -> Result<(), E
     Ok(())
 }
 
-/// Reads an export file on a separate thread, and adds its entries to `sorter`. Returns a channel of the rows in file
+/// Reads a file on a separate thread, and adds its entries to `sorter`. Returns a channel of the rows in file
 /// order, and a task that yields the file's format and the sorter.
 fn spawn_reader(
     input: impl Read + Send + 'static,
@@ -135,11 +148,10 @@ fn spawn_reader(
     mut sorter: Sorter,
     args: &Args,
 ) -> (Batches, JoinHandle<io::Result<(Format, Sorter)>>) {
-    let format = args.format;
-    let escape = args.csv_escape;
+    let args = args.clone();
     let (mut batcher, batches) = Batcher::new();
     let reading = spawn_blocking(move || {
-        let format = rows::read_rows(input, format, escape, &mut |row| {
+        let format = rows::read_rows(input, &args, &mut |row| {
             if let Ok(entry) = &row.entry {
                 sorter.push(SortEntry::new(file_index, row.number, entry.clone()))?;
             }

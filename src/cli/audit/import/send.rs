@@ -3,13 +3,14 @@
 use indicatif::ProgressBar;
 use serde::Deserialize;
 use serde_json::json;
+use tokio::time::Instant;
 
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::error::Code;
 
 use super::rows::{Entry, Row};
 use super::{Args, Batch, Summary};
-use crate::bounds::PRINTED_ERRORS_MAX;
+use crate::bounds::{IMPORT_PROGRESS_INTERVAL, PRINTED_ERRORS_MAX};
 use crate::{Error, errln};
 
 /// The cluster's result for one imported entry.
@@ -47,6 +48,8 @@ pub(super) struct Sender<'a> {
     /// A cursor that encodes the changes that the earlier requests of a dry run would have made.
     cursor: Option<String>,
     pub(super) bar: ProgressBar,
+    /// When the last line of progress was printed.
+    reported: Instant,
     pub(super) summary: Summary,
     /// Number of entries that were sent for validation. The load pass sends them again.
     pub(super) validated: u64,
@@ -57,7 +60,8 @@ impl<'a> Sender<'a> {
     pub(super) fn new(client: &'a Client, args: &'a Args) -> Self {
         let bar = ProgressBar::hidden();
         let summary = Summary::default();
-        Self { client, args, pass: Pass::Validate, cursor: None, bar, summary, validated: 0 }
+        let (pass, reported) = (Pass::Validate, Instant::now());
+        Self { client, args, pass, cursor: None, bar, reported, summary, validated: 0 }
     }
 
     /// Sends a batch of rows, and retries until a node responds.
@@ -71,12 +75,12 @@ impl<'a> Sender<'a> {
             let row = (file, number);
             self.summary.read += u64::from(self.pass == Pass::Validate);
             match entry {
-                Ok(Entry { text, .. }) => {
+                Ok(entry) => {
                     if !sent.is_empty() {
                         body.push(b',');
                     }
-                    body.extend_from_slice(&text);
-                    sent.push(row);
+                    body.extend_from_slice(entry.text.as_bytes());
+                    sent.push((row, entry));
                 }
                 Err(why) => self.record_invalid(row, &why),
             }
@@ -100,8 +104,8 @@ impl<'a> Sender<'a> {
             let what = format!("no node accepted the entries in time{advice}");
             Error::from_client_error(&error, &what)
         })?;
-        for (row, result) in sent.iter().zip(response.results(sent.len())?) {
-            self.record_result(*row, &result);
+        for ((row, entry), result) in sent.iter().zip(response.results(sent.len())?) {
+            self.record_result(*row, entry, &result);
         }
         match self.pass {
             Pass::Validate => self.validated += sent.len() as u64,
@@ -110,15 +114,24 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
-    fn record_result(&mut self, row: (usize, u64), result: &EntryResult) {
-        use Code::{ImportConflict, ImportFuture, ImportOrder, OtherClass};
+    /// Prints a line of progress now and then, unless a terminal shows the bar.
+    pub(super) fn report_progress(&mut self) {
+        if self.bar.is_hidden() && self.reported.elapsed() >= IMPORT_PROGRESS_INTERVAL {
+            self.reported = Instant::now();
+            match self.pass {
+                Pass::Validate => errln!("checked {} rows", self.summary.read),
+                Pass::Load => errln!("sent {} of {} entries", self.bar.position(), self.validated),
+            }
+        }
+    }
 
+    fn record_result(&mut self, row: (usize, u64), entry: &Entry, result: &EntryResult) {
         let counts = &mut self.summary;
         let (count, is_reported) = match (result.status, Code::parse(&result.code)) {
             (200, _) if result.imported => (&mut counts.imported, false),
             (200, _) => (&mut counts.already_there, false),
             (_, Some(Code::ImportExpired)) => (&mut counts.expired, false),
-            (_, Some(ImportOrder | ImportConflict | ImportFuture | OtherClass)) => {
+            (409, _) | (_, Some(Code::ImportFuture | Code::OtherClass)) => {
                 (&mut counts.rejected, true)
             }
             (_, Some(Code::ObjectFull | Code::ObjectsFull)) => (&mut counts.over_quota, true),
@@ -132,6 +145,8 @@ impl<'a> Sender<'a> {
             if is_reported {
                 self.print_error(count, row, &result.detail);
             }
+        } else {
+            self.summary.preview.add(entry);
         }
     }
 

@@ -20,8 +20,7 @@ pub(super) struct SortEntry {
     pub(super) id: String,
     pub(super) file: usize,
     pub(super) number: u64,
-    #[serde(with = "serde_bytes")]
-    pub(super) text: Vec<u8>,
+    pub(super) text: String,
 }
 
 impl SortEntry {
@@ -155,7 +154,7 @@ mod tests {
             let mut sorter = Sorter::new(memory);
             let mut expected = Vec::new();
             for (number, (at_ms, id, text)) in (0..).zip(entries) {
-                let entry = SortEntry::new(text.len(), number, Entry { at_ms, id, text: text.into_bytes() });
+                let entry = SortEntry::new(text.len(), number, Entry { at_ms, id, text });
                 expected.push(entry.clone());
                 sorter.push(entry).unwrap();
                 prop_assert!(sorter.runs.len() < IMPORT_RUNS_MAX);

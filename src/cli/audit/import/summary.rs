@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use tallykeep_primitives::time::format_millis;
+
+use super::preview::Preview;
 use super::{Args, Format};
 
 /// The result of an import. In JSON the names are in camel case.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Summary {
     /// The files, in the order of the arguments.
@@ -27,11 +30,14 @@ pub struct Summary {
     pub invalid: u64,
     /// Number of entries that were skipped because they are past the retention period.
     pub expired: u64,
-    /// Number of entries that were rejected because later entries already exist, another entry has the same id, or
-    /// their timestamp is in the future.
+    /// Number of entries that were rejected because their day accepts no more earlier entries, another entry has the
+    /// same id and timestamp, or their timestamp is in the future.
     pub rejected: u64,
     /// Number of entries that exceeded a storage quota. Later entries were not sent.
     pub over_quota: u64,
+    /// What the valid rows become.
+    #[serde(flatten)]
+    pub preview: Preview,
     /// Duration of the import, in ms.
     pub elapsed_ms: u64,
     /// Whether every row is in the log, or was skipped because of `--skip-invalid` or `--skip-expired`.
@@ -71,9 +77,7 @@ impl Summary {
             );
         }
         if self.rejected > 0 {
-            advice.push(
-                "entries that no longer fit into their day were skipped: see docs/guide/import.md",
-            );
+            advice.push("the rejected rows were not imported: see docs/guide/import.md");
         }
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         Self { dry_run: args.dry_run, elapsed_ms, is_complete: advice.is_empty(), advice, ..self }
@@ -91,7 +95,15 @@ impl fmt::Display for Summary {
         writeln!(f, "over quota    {:>10}", self.over_quota)?;
         let seconds = Duration::from_millis(self.elapsed_ms).as_secs_f64();
         writeln!(f, "elapsed       {seconds:>10.2} s")?;
+        for (field, count) in &self.preview.altered {
+            writeln!(f, "altered       {count:>10} in {field}")?;
+        }
         if self.dry_run {
+            let Preview { first_entry, time_range, .. } = &self.preview;
+            if let (Some(entry), Some([first, last])) = (first_entry, time_range) {
+                writeln!(f, "dates         {} to {}", format_millis(*first), format_millis(*last))?;
+                writeln!(f, "first entry   {entry}")?;
+            }
             writeln!(f, "dry run: nothing was changed")?;
         }
         self.advice.iter().try_for_each(|advice| writeln!(f, "{advice}"))
