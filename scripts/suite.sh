@@ -38,7 +38,7 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|queues|conformance|ui|chaos|disks|evidence|openapi|generated|litellm|proxies|shipper|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
+[[ $suite =~ ^(js|python|flood|queues|conformance|ui|chaos|disks|evidence|openapi|generated|litellm|proxies|shipper|import|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [[ ! $suite =~ ^(helm|volume|soak)$ ]] || need_program release
@@ -131,6 +131,10 @@ case $suite in
     libraries=$(echo "$tools"/rsyslog/usr/lib/*-linux-gnu)
     RSYSLOGD=$tools/rsyslog/usr/sbin/rsyslogd RSYSLOG_MODDIR=$libraries/rsyslog/ \
       LD_LIBRARY_PATH=$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH} pytest_in shipper "$@"
+    ;;
+  import)
+    conda_install postgresql postgresql=18.6 || fail "micromamba is needed, to install PostgreSQL"
+    PATH=$tools/postgresql/bin:$PATH pytest_in import "$@"
     ;;
   volume)
     python_install "$target/volume" tests/e2e/volume/requirements.txt

@@ -201,8 +201,6 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
 
   // Steps 1 to 3 of moving-in.md: install the cluster and build the new Worker.
   await runBlock("mkdir ../gate");
-  await runBlock("cp ../gate/wrangler.toml");
-  await runBlock("cat >> ../gate/nodes.toml");
   const machines = ACCESS_LOG ? [1, 2, 3] : [1];
   const init = /`tallykeep init (.*?)`/.exec(page)[1].split(" ");
   const installing = installCluster(t, machines.length, ...init.map((word) => word.replace(/^\.\./, home)));
@@ -229,7 +227,7 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   await serve([old, ...moved], share(0.2));
   const remainingDays = (await waitUntilIdle()).slice(1);
   const importRemainingDays = async () => {
-    for (const day of remainingDays) for (const text of ["curl", "import --binding"]) await runBlock(text, { day });
+    for (const day of remainingDays) for (const text of ["curl", 'import "../gate']) await runBlock(text, { day });
   };
   await serve(moved, share(0.15), importRemainingDays());
   await old.end();
@@ -263,10 +261,7 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   }
 
   const entries = await waitFor("every request is in the log", async () => {
-    const outputs = await Promise.all(remainingDays.map((day) => runBlock("tallykeep query", { day })));
-    // If the test ran past midnight, there is one output for each day. The two outputs overlap, so remove duplicates.
-    const [first, second = []] = outputs.map((output) => output.trimEnd().split("\n"));
-    const all = [...first, ...second.filter((line) => !first.includes(line))];
+    const all = (await runBlock("tallykeep query")).trimEnd().split("\n");
     return all.length >= served.length && all.map((line) => JSON.parse(line));
   });
   assert.deepEqual(
