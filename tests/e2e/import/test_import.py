@@ -101,7 +101,7 @@ def logging_application(node: str) -> Iterator[list[str]]:
     def log() -> None:
         while not stop.wait(0.01):
             response = send("POST", f"{node}/log", {"type": "live", "action": "visited"})
-            ids.append(json.loads(response.body)["id"])
+            ids.append(json.loads(response.content)["id"])
 
     with ThreadPoolExecutor() as pool:
         application = pool.submit(log)

@@ -153,7 +153,8 @@ impl<'a> Mapping<'a> {
             let is_cell = column.is_some_and(|column| column < cells);
             let value = match field {
                 "timestamp" => {
-                    entry.at_ms = parse_time_ms(&from_str(value).unwrap_or(value.to_owned()))?;
+                    entry.at_ms =
+                        parse_time_ms(from_str::<String>(value).as_deref().unwrap_or(value))?;
                     entry.at_ms.to_string()
                 }
                 "id" | "userId" | "tenant" if !is_export => {

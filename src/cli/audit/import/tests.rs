@@ -66,7 +66,7 @@ proptest! {
     #[test]
     fn a_table_yields_the_same_entries_however_it_is_saved(
         table in prop::collection::vec((prop::option::of(0..1_u64 << 53), "[a€'=,;\"\t\r\n\\\\ ]{1,8}"), 1..6),
-        order in Just(vec![0, 1, 2, 3, 4, 5]).prop_shuffle(),
+        order in Just(vec![0_usize, 1, 2, 3, 4, 5]).prop_shuffle(),
         delimiter in prop::sample::select(b",;\t".to_vec()),
         (is_crlf, is_quoted, has_gaps, has_trailing_separator) in any::<(bool, bool, bool, bool)>(),
     ) {

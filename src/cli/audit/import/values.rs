@@ -104,7 +104,7 @@ mod tests {
         }
 
         #[test]
-        fn a_float_yields_its_exact_integer_or_an_error(bits: i64, shift in 0..63, is_cell: bool) {
+        fn a_float_yields_its_exact_integer_or_an_error(bits: i64, shift in 0..63_u32, is_cell: bool) {
             let integer = bits >> shift;
             let parsed = parse_whole_float(&format!("{integer}.0"), is_cell);
             prop_assert_eq!(parsed.ok(), (integer.unsigned_abs() < 1 << 53).then_some(Some(integer)));
