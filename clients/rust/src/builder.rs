@@ -193,6 +193,7 @@ impl Builder {
             batched: Backlog::new(ITEMS_IN_FLIGHT_MAX),
             unbatched: Backlog::new(SINGLES_MAX),
             outage: Mutex::default(),
+            wait_queues: Default::default(),
             reports: Default::default(),
             deliveries: Default::default(),
             are_entries_failing: Default::default(),

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::api::omit_nulls;
 use crate::api::{self, Kind};
@@ -35,9 +35,6 @@ use crate::{lock, outside};
 
 const KEY_BYTES_MAX: usize = 255;
 const FEED_WAIT_MAX: Duration = Duration::from_secs(30);
-/// The bounds of the largest random addition to a wait, which is otherwise a tenth of the wait.
-const JITTER_MIN: Duration = Duration::from_millis(5);
-const JITTER_MAX: Duration = Duration::from_secs(1);
 
 /// A client of a tallykeep cluster. Create it once and reuse it: it keeps connections open, tracks the leader, and
 /// stores the counts of the [`Fallback`]. Clones share all of that.
@@ -132,9 +129,9 @@ impl Client {
         Ok(Self { key: Some(key.to_owned()), ..self.clone() })
     }
 
-    /// Returns a clone whose checks and reservations wait for their turn, for up to `wait` each. After a denial, the
-    /// call sleeps until the retry time, and tries again. It returns the denial at once if waiting cannot help, or would
-    /// take too long. To cancel, drop the future.
+    /// Returns a clone whose checks and reservations wait for their turn, for up to `wait` each. Denied calls with
+    /// the same checks queue, and proceed as the limits have room. A call returns the latest denial at its deadline, or
+    /// earlier if waiting cannot help in time. To cancel, drop the future.
     ///
     /// Each retry needs a new key, so a call fails with [`crate::ErrorKind::Argument`] if the clone also has an
     /// [idempotency key](Client::with_idempotency_key).
@@ -238,22 +235,15 @@ impl Client {
         let rule =
             "a call with an idempotency key cannot wait: remove with_wait or with_idempotency_key";
         require(may_wait || self.wait.is_zero(), rule)?;
-        let began = Instant::now();
-        loop {
+        let decide = || async {
             let sent_at = Instant::now();
             let Reserved { decision, reservation } = self.decide(&group).await?;
-            let left = self.wait.saturating_sub(began.elapsed());
-            let pause = decision.retry_after_ms.map(Duration::from_millis);
-            let Some(pause) = pause.filter(|pause| *pause < left) else {
-                let reservation = reservation.zip(group.expiry).map(|(one, (ttl_ms, _))| {
-                    one.hand_over(group.checks, sent_at, Duration::from_millis(ttl_ms))
-                });
-                return Ok(Reserved { decision, reservation });
-            };
-            // Otherwise, the process that is closest to the leader would get every turn.
-            let jitter = (pause / 10).clamp(JITTER_MIN, JITTER_MAX).mul_f64(fastrand::f64());
-            sleep(left.min(pause + jitter)).await;
-        }
+            let reservation = reservation.zip(group.expiry).map(|(one, (ttl_ms, _))| {
+                one.hand_over(group.checks, sent_at, Duration::from_millis(ttl_ms))
+            });
+            Ok(Reserved { decision, reservation })
+        };
+        self.calls.wait_queues.wait_for_turn(&group, self.wait, decide).await
     }
 
     /// Gets the decision on a group from the cluster, or from the fallback in an outage.

@@ -14,3 +14,4 @@ pub(crate) mod reservation;
 pub(crate) mod settlement;
 pub(crate) mod unacknowledged;
 pub(crate) mod verdict;
+pub(crate) mod waiting;

@@ -18,6 +18,7 @@ use crate::limits::fallback::{Fallback, FallbackLimiter};
 use crate::limits::outage::Outage;
 use crate::limits::report::{Reports, SentCharges};
 use crate::limits::unacknowledged::{self, UnacknowledgedReservation};
+use crate::limits::waiting::WaitQueues;
 use crate::lock;
 use crate::transport::batch::{self, Batch, Outcome, Queue};
 use crate::transport::failover::Nodes;
@@ -60,6 +61,7 @@ pub(crate) struct Calls {
     pub(crate) batched: Backlog,
     pub(crate) unbatched: Backlog,
     pub(crate) outage: Mutex<Outage>,
+    pub(crate) wait_queues: WaitQueues,
     pub(crate) sessions: Mutex<Vec<Arc<Session>>>,
     /// The id of the process that created the client.
     pub(crate) process_id: u32,

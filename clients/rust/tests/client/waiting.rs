@@ -1,8 +1,10 @@
 //! Tests `Client::with_wait`, which retries a denied call once the limit has capacity again.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use serde_json::json;
 use tallykeep_client::{Check, Client, ErrorKind, OnExpiry};
 
@@ -59,4 +61,81 @@ async fn combining_with_wait_and_an_explicit_idempotency_key_is_an_argument_erro
     let client = client.with_wait(LONG).with_idempotency_key("order-17").unwrap();
     let error = client.check(Check::new("a", "t")).await.unwrap_err();
     assert_eq!((error.kind(), node.requests().len()), (ErrorKind::Argument, 0));
+}
+
+/// Returns a fake node and a client for it. The node allows a cost of `size` in each `window`.
+async fn start_limiting(size: u64, window: Duration) -> (FakeNode, Client) {
+    let state = Mutex::new((Instant::now(), 0));
+    let node = FakeNode::start(move |_, request| {
+        let (end, left) = &mut *state.lock().unwrap();
+        let now = Instant::now();
+        if now >= *end {
+            (*end, *left) = (now + window, size);
+        }
+        let decide = |check: serde_json::Value| {
+            let Some(rest) = left.checked_sub(check["cost"].as_u64().unwrap()) else {
+                let wait_ms = (*end - now).as_millis() as u64 + 1;
+                return json!({
+                    "status": 429, "allowed": false, "remaining": *left, "resetTime": 1, "retryAfterMs": wait_ms,
+                });
+            };
+            *left = rest;
+            json!({"status": 200, "allowed": true, "remaining": rest, "resetTime": 1})
+        };
+        let results: Vec<_> = request.checks().into_iter().map(decide).collect();
+        Reply::Complete(200, String::new(), json!({"results": results}).to_string())
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+    (node, client)
+}
+
+#[tokio::test]
+async fn three_hundred_waiting_callers_send_at_most_three_checks_each() {
+    for (size, window_ms) in [(10, 5), (500, 200)] {
+        let (node, client) = start_limiting(size, Duration::from_millis(window_ms)).await;
+        let client = client.with_wait(LONG);
+        let calls = (0..300).map(|_| client.check(Check::new("a", "t").cost(10)));
+        assert!(join_all(calls).await.into_iter().all(|one| one.unwrap().allowed));
+        let requests = node.requests();
+        let checks: usize = requests.iter().map(|one| one.checks().len()).sum();
+        assert!(checks <= 900, "{checks} checks");
+        // The callers that fit into a window share batches.
+        assert!(size == 10 || requests.len() < 150, "{} requests", requests.len());
+    }
+}
+
+#[tokio::test]
+async fn queued_caller_gets_the_latest_denial_at_its_deadline_and_outlives_a_dropped_caller() {
+    let node = FakeNode::start(|index, _| match index {
+        // The first caller's retry hangs. The next two requests are the first checks of the others.
+        1 => Reply::Hang,
+        0..4 => {
+            let denial = json!({
+                "status": 429, "allowed": false, "remaining": 0, "resetTime": index, "retryAfterMs": 1,
+            });
+            Reply::Complete(200, String::new(), json!({"results": [denial]}).to_string())
+        }
+        _ => allow(),
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+    let spawn = |wait| {
+        let client = client.with_wait(wait);
+        tokio::spawn(async move { client.check(Check::new("a", "t")).await.unwrap() })
+    };
+    let receive = async |count| {
+        while node.requests().len() < count {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let first = spawn(LONG);
+    receive(2).await;
+    let hurried = spawn(Duration::from_secs(2));
+    receive(3).await;
+    let patient = spawn(LONG);
+    let denial = hurried.await.unwrap();
+    assert_eq!((denial.allowed, denial.reset_time_ms, node.requests().len()), (false, 3, 4));
+    first.abort();
+    assert!(patient.await.unwrap().allowed);
 }
