@@ -23,6 +23,7 @@ from tallykeep import (
     OutageError,
     RequestError,
     _batches,
+    _clock,
     _counts,
     _fallback,
     _session,
@@ -206,7 +207,7 @@ def test_timeout_before_sending_is_not_treated_as_an_outage(
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
             async with client._session._loop_state().slots["POST", "check", False, 0]:
                 with monkeypatch.context() as patch:
-                    patch.setattr(time, "monotonic", lambda: -60.0)
+                    patch.setattr(_clock, "monotonic", lambda: -60.0)
                     late = asyncio.create_task(client.check("a", **LIMIT, idempotency_key=key))
                     await asyncio.sleep(0)
             assert not (await late).counted

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from conftest import Connect
-from tallykeep import AsyncClient, Check, Limit, _batches, _session
+from tallykeep import AsyncClient, Check, Limit, _batches, _clock, _session
 from tallykeep_testing.fake import ALLOWED, ReceivedRequest, Reply, fake_nodes
 from tallykeep_testing.fixtures import Nodes
 
@@ -33,8 +33,8 @@ def small_queues(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def advance_clock(monkeypatch: pytest.MonkeyPatch, time_s: float) -> None:
-    read = time.monotonic
-    monkeypatch.setattr(time, "monotonic", lambda: read() + time_s)
+    read = _clock.monotonic
+    monkeypatch.setattr(_clock, "monotonic", lambda: read() + time_s)
 
 
 @pytest.mark.parametrize("kind", FLOODS)

@@ -104,7 +104,15 @@ def test_oversized_audit_entry_is_truncated_to_fit_the_size_limit(case: Any) -> 
 def test_network_of_maps_ipv6_addresses_to_their_64_bit_prefix_and_keeps_ipv4_addresses(
     case: Any,
 ) -> None:
-    assert {network_of(address) for address in case["addresses"]} == {case["network"]}
+    # Unlike JavaScript, Python rejects a missing address.
+    addresses = filter(None, case["addresses"])
+    assert {network_of(address) for address in addresses} == {case["network"]}
+
+
+@pytest.mark.parametrize("address", ["", None])
+def test_network_of_names_the_fix_for_a_missing_address(address: str | None) -> None:
+    with pytest.raises(ValueError, match="X-Forwarded-For"):
+        network_of(address)
 
 
 @cases("retry_after")

@@ -10,16 +10,18 @@ import math
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import pytest
 
 from conftest import Connect
-from tallykeep import AsyncClient, Check, Client, Limit
-from tallykeep_testing.fake import ALLOWED, ReceivedRequest, Reply
+from tallykeep import AsyncClient, Check, Client, Limit, _nodes
+from tallykeep_testing.fake import ALLOWED, ReceivedRequest, Reply, checks
 from tallykeep_testing.fixtures import Nodes, unique_name
 from tallykeep_testing.installed import InstalledCluster
 from tallykeep_testing.ports import dead_endpoint
@@ -110,6 +112,84 @@ def test_invalid_wait_duration_is_rejected(connect: Connect, call: str) -> None:
     for wait_s, error in ((-1, ValueError), (math.nan, ValueError), ("1", TypeError)):
         with pytest.raises(error, match="wait_s must be"):
             CALLS[call](client, wait_s=wait_s)
+
+
+@pytest.mark.parametrize("call", ["check", "reserve"])
+@pytest.mark.parametrize(
+    ("limits", "cost", "requests_max"),
+    [
+        ([Limit(200, 1_000, "token-bucket", burst=1)], 1, 900),
+        ([Limit(1_000, 500, name="tokens"), Limit(400, 60_000)], {"tokens": 10}, 150),
+    ],
+)
+def test_300_waiting_callers_send_at_most_3_checks_each_and_proceed_together_if_there_is_room(
+    cluster: InstalledCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    call: str,
+    limits: list[Limit],
+    cost: Any,
+    requests_max: int,
+) -> None:
+    name, bodies, send = unique_name(), [], _nodes.Nodes.send
+
+    def record(self: Any, request: Any, deadline_s: float) -> Any:
+        bodies.append(request.body)
+        return send(self, request, deadline_s)
+
+    monkeypatch.setattr(_nodes.Nodes, "send", record)
+
+    async def main() -> None:
+        async with AsyncClient(cluster.url, timeout_s=60) as client:
+            ask = getattr(client, call)
+            calls = [ask(name, limits=limits, cost=cost, wait_s=120) for _ in range(300)]
+            assert all(await asyncio.gather(*calls))
+            assert b"".join(bodies).count(name.encode()) <= 900
+            assert len(bodies) <= requests_max
+            assert not client._session._loop_state().wait_queues
+
+    asyncio.run(main())
+
+
+def test_queued_caller_keeps_its_own_deadline_and_cancellation(nodes: Nodes) -> None:
+    received: list[object] = []
+    is_open = threading.Event()
+
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        results = []
+        for check in checks(request):
+            received.append(check)
+            denial = {"status": 429, "allowed": False, "retryAfterMs": 1}
+            result = {"status": 200, **ALLOWED, "resetTime": len(received)}
+            results.append(result if is_open.is_set() else result | denial)
+        # Hold the first caller's retry, so that it stays at the front.
+        if len(received) == 2:
+            is_open.wait(60)
+        reply.json(200, {"results": results})
+
+    def has_received(count: int) -> bool:
+        return len(received) == count
+
+    (node,) = nodes(respond)
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            front = asyncio.create_task(client.check("a", "t", wait_s=60))
+            await asyncio.to_thread(wait_for, "a retry", partial(has_received, 2))
+            tasks = []
+            for count, wait_s in enumerate((3, 60, 60), 3):
+                tasks.append(asyncio.create_task(client.check("a", "t", wait_s=wait_s)))
+                await asyncio.to_thread(wait_for, "a check", partial(has_received, count))
+            hurried, cancelled, patient = tasks
+            denial = await hurried
+            assert (denial.allowed, denial.reset_time_ms, len(received)) == (False, 5, 5)
+            assert (await client.check("a", "t")).reset_time_ms == 6
+            cancelled.cancel()
+            front.cancel()
+            is_open.set()
+            assert (await patient).allowed
+            assert (front.cancelled(), cancelled.cancelled(), len(received)) == (True, True, 7)
+
+    asyncio.run(main())
 
 
 WORKER = """

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import ssl
-import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, Unpack
 
-from . import _api, _settings
+from . import _api, _clock, _settings
 from ._api import OMITTED, Format, Json
 from ._checks import (
     validate_check,
@@ -23,7 +22,7 @@ from ._entry import serialize_entry
 from ._names import normalize_identifier
 from ._options import check_all_options
 from ._reservation import AsyncReservation
-from ._session import Session, wait_for_turn
+from ._session import Session
 from .results import (
     Amount,
     AsyncExport,
@@ -158,8 +157,8 @@ class AsyncClient:
                 The check is denied if the cost is negative, not a number, higher than its limit and
                 credits, or names an unknown limit. The logger ``tallykeep`` says why, at most every
                 10 s. A single number applies to every limit.
-            wait_s: how long to wait for a turn. A denial is retried after its retry time, or
-                returned at once if that is too late. Not allowed with ``idempotency_key``.
+            wait_s: how long a denied call waits for its turn. It then returns the latest denial, or
+                does so earlier if waiting cannot help. Not allowed with ``idempotency_key``.
             idempotency_key: calls with the same key and the same arguments are applied once. By
                 default, each call generates its own key and uses it for its retries.
 
@@ -170,7 +169,9 @@ class AsyncClient:
         """
         check = validate_check(identifier, type, requests, window_ms, limits, cost, is_strict=True)
         if wait_s:
-            return await wait_for_turn(self._session.check, check, idempotency_key, wait_s)
+            return await self._session.wait_for_turn(
+                self._session.check, check, idempotency_key, wait_s
+            )
         return await self._session.check(check, idempotency_key)
 
     async def check_all(
@@ -291,13 +292,13 @@ class AsyncClient:
         self, atomic: _api.Atomic, key: str | None, wait_s: float | timedelta
     ) -> ReserveResult[AsyncReservation]:
         if wait_s:
-            return await wait_for_turn(self._decide_once, atomic, key, wait_s)
+            return await self._session.wait_for_turn(self._decide_once, atomic, key, wait_s)
         return await self._decide_once(atomic, key)
 
     async def _decide_once(
         self, atomic: _api.Atomic, key: str | None
     ) -> ReserveResult[AsyncReservation]:
-        sent_s = time.monotonic()
+        sent_s = _clock.monotonic()
         decision, held = await self._session.check_atomically(atomic, key)
         if held is None or atomic.ttl_ms is None:
             return ReserveResult(decision, None)

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import accumulate, islice
 from typing import Any
 
-from . import _api, _loop, _reports
+from . import _api, _clock, _loop, _reports
 from ._batches import BYTES_MAX, ITEMS_MAX
 from ._checks import validate_int
 from ._client import Client
@@ -38,7 +38,7 @@ class _PendingEntry:
 
     json: bytes
     logged: Future[str | None] = field(default_factory=Future)
-    added_s: float = field(default_factory=time.monotonic)
+    added_s: float = field(default_factory=_clock.monotonic)
     is_echo: bool = field(default_factory=is_writing.get)
     """Whether a log handler made it from a line about undelivered work. Writing it to the logger
     again would never end.

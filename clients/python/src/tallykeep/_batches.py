@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
+from . import _clock
 from ._api import BatchRequest, Result
 from ._loop import SteadyTask
 from .errors import NoResponseError
@@ -89,7 +89,7 @@ class Batches(Generic[Item, Result]):
         return all(sender.done() for sender in self.senders)
 
     def _start_batch(self) -> _Batch[Item, Result]:
-        batch: _Batch[Item, Result] = _Batch(time.monotonic() + self._timeout_s)
+        batch: _Batch[Item, Result] = _Batch(_clock.monotonic() + self._timeout_s)
         self._waiting.append(batch)
         self.senders = [sender for sender in self.senders if not sender.done()]
         if len(self.senders) < IN_FLIGHT_MAX:

@@ -16,7 +16,6 @@ from ._entry import serialize_entry
 from ._options import check_all_options
 from ._reports import log_unsettled
 from ._reservation import AsyncReservation
-from ._session import wait_for_turn
 from .results import Amount, Decision, Duration, Export, Filter, Limit, RawCost, ReserveResult
 
 P = ParamSpec("P")
@@ -147,7 +146,8 @@ class Client:
         """Counts a request against a limiter. See :meth:`tallykeep.AsyncClient.check`."""
         check = validate_check(identifier, type, requests, window_ms, limits, cost, is_strict=True)
         if wait_s:
-            return _loop.run(wait_for_turn(self._session.check, check, idempotency_key, wait_s))
+            session = self._session
+            return _loop.run(session.wait_for_turn(session.check, check, idempotency_key, wait_s))
         return self._session.check_blocking(check, idempotency_key)
 
     check.__doc__ = AsyncClient.check.__doc__

@@ -1,7 +1,7 @@
 """In-process rate limit counters (docs/reference/client-behaviour.md). No I/O, and no clock."""
 
 import hashlib
-import os
+import secrets
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -114,7 +114,7 @@ class Counts:
     """
 
     def __init__(self) -> None:
-        self._seed = os.urandom(16)
+        self._seed = secrets.token_bytes(16)
         self._tables: dict[tuple[Any, ...], dict[int, _Count]] = {}
         self._own = 0
         self._shared = 0

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from . import _loop
+from . import _clock, _loop
 from ._api import Json
 from ._checks import REQUESTS_MAX, Config, Cost, ValidCheck, explain_unknown_name, log_invalid_cost
 from ._counts import Claim, CountedClaim, Counts, Rule
@@ -71,7 +71,7 @@ class Held(NamedTuple):
 
 def read_clock() -> tuple[int, int]:
     """Returns the monotonic time, and the Unix time at which it was 0, both in milliseconds."""
-    now_ns = time.monotonic_ns()
+    now_ns = int(_clock.monotonic() * 10**9)
     return now_ns // 10**6, (time.time_ns() - now_ns) // 10**6
 
 

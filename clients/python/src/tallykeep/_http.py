@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from urllib.parse import urlsplit
 
 import httptools
 
+from . import _clock
 from ._loop import SteadyTask
 from ._settings import Settings
 from .errors import NoResponseError, ProtocolError, TallykeepError
@@ -94,16 +94,16 @@ class Pool:
         connection = connection or Connection(self)
         try:
             if connection.transport is None:
-                plain = socket.create_connection((address, self.port), end_s - time.monotonic())
+                plain = socket.create_connection((address, self.port), end_s - _clock.monotonic())
                 plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 host = self.url.hostname
                 own = self.tls.wrap_socket(plain, server_hostname=host) if self.tls else plain
                 connection.transport = SimpleNamespace(write=own.sendall, abort=own.close, own=own)
             own, data = connection.transport.own, self._build_head("POST", path) + tail
-            own.settimeout(end_s - time.monotonic())
+            own.settimeout(end_s - _clock.monotonic())
             connection.send(data, lambda _, outcome: outcomes.append(outcome), is_streamed=False)
             while not outcomes:
-                own.settimeout(end_s - time.monotonic())  # Raises ValueError after the deadline.
+                own.settimeout(end_s - _clock.monotonic())  # Raises ValueError after the deadline.
                 if not (data := own.recv(65_536)):
                     raise ConnectionError("it closed the connection")
                 connection.data_received(data)
@@ -131,7 +131,7 @@ class Pool:
             while True:
                 connection, since_s = self.idle.popitem()
                 # After a timeout, a firewall may have dropped all connections that were idle.
-                if since_s > max(time.monotonic() - IDLE_S_MAX, self._settings.timed_out_s):
+                if since_s > max(_clock.monotonic() - IDLE_S_MAX, self._settings.timed_out_s):
                     return connection
                 connection.abort()
         return None
@@ -270,7 +270,7 @@ class Connection(asyncio.Protocol):
             body, self._body = bytes(self._body), bytearray()
             self._finish(Response(self._pool.endpoint, self._status, self._headers, body))
         if keep_alive and self.transport is not None and not self._pool.is_retired:
-            self._pool.idle[self] = time.monotonic()
+            self._pool.idle[self] = _clock.monotonic()
         else:
             self.abort()
 

@@ -17,6 +17,8 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 from weakref import WeakSet
 
+from . import _clock
+
 T = TypeVar("T")
 
 _lock = threading.RLock()
@@ -57,6 +59,9 @@ class _Loop(asyncio.SelectorEventLoop):
         # Later hooks run first. This one switches greenlets, so it must run before that of gevent.
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(before=self._pause, after_in_parent=self._resume)
+
+    def time(self) -> float:
+        return _clock.monotonic()
 
     def _pause(self) -> None:
         if self is not _loop or threading.current_thread() is _thread:

@@ -16,12 +16,21 @@ def network_of(address: str | None, prefix_length: int = 64) -> str:
     """Returns the identifier by which to limit a user's IP address. For IPv4, including mapped
     addresses such as ``::ffff:1.2.3.4``, this is the address itself. For IPv6, it is the network
     with a prefix of ``prefix_length`` bits (1 to 64), such as ``2001:db8:0:0::/64``. A port is
-    ignored. All invalid addresses map to ``unknown``, and share one counter.
+    ignored. Text that is not an address maps to ``unknown``, and shares one counter.
+
+    Raises:
+        ValueError: the address is empty or None, as it is for every request on a Unix socket.
     """
+    if not address:
+        raise ValueError(
+            "the request has no IP address, as on a Unix socket, so all visitors would share one "
+            "count: take it from your proxy's X-Forwarded-For header, as 'Behind nginx' in "
+            "docs/clients/python-frameworks.md shows"
+        )
     host_bits = 128 - validate_int("prefix_length", prefix_length, 1, 64)
-    with_port = _WITH_PORT.fullmatch(address or "")
+    with_port = _WITH_PORT.fullmatch(address)
     try:
-        parsed = ip_address((with_port[1] or with_port[2]) if with_port else address or "")
+        parsed = ip_address((with_port[1] or with_port[2]) if with_port else address)
     except ValueError:
         return "unknown"
     if isinstance(parsed, IPv4Address):

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-import os
 import random
+import secrets
 import ssl
 import time
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from . import _clock
 from ._api import Request, parse_error
 from ._http import Connection, Pool, Response, UnreachableError
 from ._retry_after import retry_after_s
@@ -97,7 +98,7 @@ class Nodes:
         """
         if (self._latency_s or math.inf) > NEAR_S:
             return None
-        node, now_s = self._order_nodes()[0].node, time.monotonic()
+        node, now_s = self._order_nodes()[0].node, _clock.monotonic()
         # A context that is older than gevent's patch cannot wrap gevent's sockets.
         can_wrap = node.pool.tls is None or isinstance(node.pool.tls, ssl.SSLContext)
         if node.pool.address is None or node.avoided_until_s > now_s or not can_wrap:
@@ -105,7 +106,7 @@ class Nodes:
         path, end_s = self._build_path(request), min(now_s + HEDGE_S, deadline_s)
         outcome = node.blocking_pool.post(node.pool.address, path, self._build_tail(request), end_s)
         if isinstance(outcome, Response) and outcome.status == 200 and not _is_truncated(outcome):
-            self._latency_s = time.monotonic() - now_s
+            self._latency_s = _clock.monotonic() - now_s
             self._record_success(node, outcome, [])
             return outcome
         request.failed = node.pool.endpoint, outcome
@@ -120,7 +121,7 @@ class Nodes:
             RuntimeError: the client was closed.
         """
         if request.failed is None:
-            left_s, timeout_s = deadline_s - time.monotonic(), self._settings.timeout_s
+            left_s, timeout_s = deadline_s - _clock.monotonic(), self._settings.timeout_s
             if left_s < min(LEFT_S_MIN, timeout_s / 5):
                 message = "not sent: the call was queued in this process for too long"
                 raise NoResponseError(message, code="too_many_calls", retryable=True)
@@ -150,7 +151,7 @@ class Nodes:
                         assert isinstance(outcome, Response)
                         self._record_success(target.node, outcome, overtaken)
                         if target.sent_s and not request.is_read:
-                            self._latency_s = time.monotonic() - target.sent_s
+                            self._latency_s = _clock.monotonic() - target.sent_s
                         if outcome.status == 507:
                             error = parse_error(outcome)
                             request.in_doubt |= error._in_doubt
@@ -161,7 +162,7 @@ class Nodes:
                     _record_failure(target, outcome, error)
                     last = error if isinstance(error, OutageError) else last
                     next_s = 0.0
-                now_s = time.monotonic()
+                now_s = _clock.monotonic()
                 target = min(targets, key=lambda one: one.not_before_s)
                 start_s = max(target.not_before_s, next_s, now_s)
                 is_over = start_s >= deadline_s or (not request.settles and _all_absent(targets))
@@ -209,7 +210,7 @@ class Nodes:
 
     def _order_nodes(self) -> list[_Target]:
         """Returns all nodes, in the order in which a new call tries them."""
-        now_s, nodes, first = time.monotonic(), self._nodes, self._first
+        now_s, nodes, first = _clock.monotonic(), self._nodes, self._first
         targets = [
             _Target(node, index != first and node.pool.endpoint in self._settings.standbys)
             for index, node in enumerate(nodes)
@@ -221,7 +222,7 @@ class Nodes:
     def _record_success(self, node: _Node, response: Response, overtaken: list[_Target]) -> None:
         node.avoided_until_s = 0.0
         for target in overtaken:
-            target.node.avoided_until_s = time.monotonic() + AVOID_S
+            target.node.avoided_until_s = _clock.monotonic() + AVOID_S
         members = response.headers.get(b"tallykeep-members")
         standbys = response.headers.get(b"tallykeep-standbys", b"")
         if members is not None and (members, standbys) != self._members:
@@ -281,8 +282,8 @@ class Nodes:
             headers += f"Authorization: Bearer {token}\r\n"
         if not request.is_read:
             ttl_s = math.ceil(self._settings.timeout_s + request.resend_s) + KEY_TTL_MARGIN_S
-            # Use the system's randomness, because a seeded generator would repeat after a fork.
-            key = request.key or f'"{os.urandom(16).hex()}";ttl={ttl_s}'
+            # A seeded generator would repeat after a fork, and tests patch `os.urandom`.
+            key = request.key or f'"{secrets.token_hex(16)}";ttl={ttl_s}'
             headers += f"Idempotency-Key: {key}\r\n"
         if request.body:
             headers += f"Content-Type: application/json\r\nContent-Length: {len(request.body)}\r\n"
@@ -351,7 +352,7 @@ def _is_truncated(response: Response) -> bool:
 def _record_failure(
     target: _Target, outcome: Response | TallykeepError, error: TallykeepError
 ) -> None:
-    now_s = time.monotonic()
+    now_s = _clock.monotonic()
     target.error = error
     target.node.avoided_until_s = now_s + AVOID_S
     # Half of the backoff is random, so that many clients do not retry at once.

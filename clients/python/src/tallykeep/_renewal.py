@@ -1,10 +1,10 @@
 """Keeps a reservation from expiring while its work runs (docs/reference/client-behaviour.md)."""
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from . import _clock
 from .errors import OutageError, ReservationError, TallykeepError
 
 PAUSE_S_MIN = 0.1
@@ -29,7 +29,7 @@ class Renewal:
         self._backoff_s = PAUSE_S_MIN
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._end_s = self._end_s or time.monotonic() + RENEW_S_MAX
+        self._end_s = self._end_s or _clock.monotonic() + RENEW_S_MAX
         self.loop = loop
         self._schedule(loop)
 
@@ -56,19 +56,19 @@ class Renewal:
         if pending is not None and pending is not asyncio.current_task():
             pending.cancel()
         if loop is self.loop and self._due_s < self._end_s:
-            self._pending = loop.call_later(self._due_s - time.monotonic(), self._spawn)
+            self._pending = loop.call_later(self._due_s - _clock.monotonic(), self._spawn)
 
     def _spawn(self) -> None:
         # With `create_task`, an eager task factory would start the task before it is stored.
         self._pending = asyncio.Task(self._renew())
 
     async def _renew(self) -> None:
-        sent_s = time.monotonic()
+        sent_s = _clock.monotonic()
         try:
             self.set_expiry(sent_s, await self._send())
         except (OutageError, ReservationError):
             # A reservation that is denied now may be confirmed later.
-            self._due_s = time.monotonic() + self._backoff_s
+            self._due_s = _clock.monotonic() + self._backoff_s
             self._backoff_s = min(self._backoff_s * 2, BACKOFF_S_MAX)
             self._schedule(self.loop)
         except (RuntimeError, TallykeepError):

@@ -4,14 +4,13 @@ import asyncio
 import atexit
 import json
 import logging
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from itertools import islice
 from typing import Any, TypeGuard
 from weakref import WeakSet
 
-from . import _api, _loop
+from . import _api, _clock, _loop
 from ._api import BatchRequest, Json, Request, Reserved, Settlement
 from ._checks import Cost, ValidCheck
 from ._entry import to_json
@@ -48,7 +47,7 @@ async def resend(
 ) -> Any:
     """Sends a request with one idempotency key, until it gets a response or ``retry`` is false."""
     request.resend_s = RESEND_S
-    while time.monotonic() < since_s + RESEND_S:
+    while _clock.monotonic() < since_s + RESEND_S:
         try:
             return await execute(request)
         except OutageError as error:
@@ -352,7 +351,7 @@ class Reports:
 
         self._sending = batch
         try:
-            results = await resend(self._execute, request, time.monotonic(), retry)
+            results = await resend(self._execute, request, _clock.monotonic(), retry)
         except (RuntimeError, TallykeepError) as error:
             if isinstance(error, OutageError) and not request.in_doubt:
                 for charge in batch:
@@ -375,14 +374,14 @@ class Reports:
 
         async def execute(request: Request[Any]) -> Any:
             nonlocal is_last
-            is_last, now_s = self._is_closing, time.monotonic()
+            is_last, now_s = self._is_closing, _clock.monotonic()
             if now_s >= end_s:
                 raise OutageError("the cluster did not respond while the idempotency key lasted")
             return await self._execute(request, min(now_s + self._timeout_s, end_s))
 
         await asyncio.sleep(RESEND_PAUSE_S)
         try:
-            results = await resend(execute, request, time.monotonic(), lambda _: not is_last)
+            results = await resend(execute, request, _clock.monotonic(), lambda _: not is_last)
         except (RuntimeError, TallykeepError) as error:
             _abandon_reservations(self._unacknowledged.pop(request.tail), error)
             return

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Sequence
 from functools import partial
 
-from . import _api
+from . import _api, _clock
 from ._api import Settlement
 from ._checks import Cost, ValidCheck, round_cost
 from ._confirmation import confirm, renew_or_readmit
@@ -117,7 +116,7 @@ class AsyncReservation:
         """Sets the reservation to expire ``ttl_ms`` from now: 1 to 86,400,000 (a day). An expired
         reservation cannot be extended. Raises the same errors as :meth:`commit`.
         """
-        request, sent_s = _api.extend(self.id, ttl_ms), time.monotonic()
+        request, sent_s = _api.extend(self.id, ttl_ms), _clock.monotonic()
         if self.id != LOCAL:
             self._renewal.set_expiry(sent_s, await self._session.execute(request))
 
@@ -137,7 +136,7 @@ class AsyncReservation:
     async def _begin_job_run(self) -> None:
         if not self._is_billable:
             raise ReservationError(_UNBILLABLE, reason="unknown")
-        sent_s = time.monotonic()
+        sent_s = _clock.monotonic()
         left_ms = await confirm(self._session, self.id)
         self._discard_stale_record()
         self._is_in_job_run, self._is_settled = True, False

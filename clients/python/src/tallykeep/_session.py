@@ -6,16 +6,15 @@ import asyncio
 import json
 import math
 import os
-import random
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
+from weakref import WeakValueDictionary
 
-from . import _api, _batches, _loop
+from . import _api, _batches, _clock, _loop
 from ._api import Atomic, BatchRequest, Request, Reserved, Result, Settlement
 from ._backlog import LANES, ORDINARY, SOME_IDENTIFIERS, Backlog
 from ._batches import Batches, copy_error
@@ -26,6 +25,7 @@ from ._names import normalize_name
 from ._nodes import Nodes
 from ._reports import Reports, has_expired, is_superseded, send_settlements
 from ._settings import Settings, validate_wait
+from ._waiting import Decided, WaitQueue, wait_for_turn
 from .errors import OutageError, RequestError, TallykeepError
 from .results import Decision
 
@@ -34,12 +34,7 @@ IN_FLIGHT_MAX = 32
 # How long checks bypass the cluster after a request got no decision.
 OUTAGE_S = 5.0
 PROBE_PAUSE_S = 0.1
-# A waiting call adds a random delay of up to a tenth of its retry time, within these bounds.
-JITTER_MS_MIN = 5
-JITTER_MS_MAX = 1_000
 INVALID_COST_CODES = ("cost_exceeds_limit", "unknown_limit")
-
-Decided = TypeVar("Decided", bound=Decision | tuple[Decision, object])
 
 
 class _UnacknowledgedError(OutageError):
@@ -79,6 +74,7 @@ class _LoopState:
         )
         self.batched = Backlog(_batches.IN_FLIGHT_MAX * _batches.ITEMS_MAX)
         self.unbatched = Backlog(IN_FLIGHT_MAX)
+        self.wait_queues = WeakValueDictionary[object, WaitQueue]()
         self.probe: asyncio.Task[None] | None = None
         self.pid = os.getpid()
 
@@ -166,7 +162,7 @@ class Session:
         """
         state = self._loop_state(loop := _loop.start())
         request = _api.check_batch(self.fallback.cache_policies, [check], key)
-        deadline_s = time.monotonic() + self.timeout_s
+        deadline_s = _clock.monotonic() + self.timeout_s
         is_idle = state.checks[ORDINARY].is_idle()
         is_plain = check.cost is not None and self._outage is None and is_idle
         response = None
@@ -176,7 +172,7 @@ class Session:
             finally:
                 loop.direct_io.release()
         if response is not None:
-            self._decided_s = time.monotonic()
+            self._decided_s = _clock.monotonic()
             return self._to_decision(check, request.read(response)[0])
         if request.failed is not None:
             return _loop.run(self._check_alone(check, request, deadline_s, ORDINARY))
@@ -218,6 +214,17 @@ class Session:
             return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
         finally:
             backlog.remove(checks)
+
+    async def wait_for_turn(
+        self,
+        decide: Callable[[Any, None], Awaitable[Decided]],
+        item: ValidCheck | Atomic,
+        key: str | None,
+        wait: float | timedelta,
+    ) -> Decided:
+        """Repeats a denied call in its turn, until it is allowed or cannot be within ``wait``."""
+        wait_s = validate_wait(wait, key)
+        return await wait_for_turn(self._loop_state().wait_queues, decide, item, wait_s)
 
     async def settle(self, settlement: Settlement) -> None:
         """Enqueues a commit or release before its first ``await``, and waits for the result. After
@@ -276,7 +283,7 @@ class Session:
         state = self._loop_state()
         if deadline_s is not None:
             return await state.nodes.send(request, deadline_s)
-        deadline_s = time.monotonic() + self.timeout_s
+        deadline_s = _clock.monotonic() + self.timeout_s
         if request.wait_s > 0:
             # A long poll takes no slot, because it would delay other requests past their deadlines.
             return await state.nodes.send(request, deadline_s + request.wait_s)
@@ -294,17 +301,20 @@ class Session:
         """Like :meth:`execute`, but a failure starts an outage, unless the cluster has decided
         something since the call was made.
         """
-        made_s = time.monotonic() if deadline_s is None else deadline_s - self.timeout_s
+        made_s = _clock.monotonic() if deadline_s is None else deadline_s - self.timeout_s
         try:
             response = await self._send(request, deadline_s, lane)
         except OutageError as error:
             if self._decided_s <= made_s and error.code != "too_many_calls":
-                self._outage, self._outage_until_s = copy_error(error), time.monotonic() + OUTAGE_S
+                self._outage, self._outage_until_s = (
+                    copy_error(error),
+                    _clock.monotonic() + OUTAGE_S,
+                )
                 # The checks that bypass the cluster are never sent.
                 self._outage._in_doubt = False
             error._in_doubt |= request.in_doubt
             raise
-        self._outage, self._decided_s = None, time.monotonic()
+        self._outage, self._decided_s = None, _clock.monotonic()
         return request.read(response)
 
     async def _reserve(
@@ -366,7 +376,7 @@ class Session:
 
     async def _current_outage(self, state: _LoopState, check: ValidCheck) -> OutageError | None:
         """Returns the cause of the current outage, if any. Starts a probe if one is due."""
-        outage, now_s = self._outage, time.monotonic()
+        outage, now_s = self._outage, _clock.monotonic()
         if outage is None or (now_s >= self._outage_until_s and not state.is_probing()):
             return None
         if now_s >= self._probe_after_s and not state.is_probing():
@@ -379,28 +389,9 @@ class Session:
     async def _probe(self, check: ValidCheck) -> None:
         probe = _api.probe(check.identifier, check.type)
         try:
-            await self._decide(probe, time.monotonic() + self.timeout_s)
+            await self._decide(probe, _clock.monotonic() + self.timeout_s)
         except OutageError:
             pass
         except (RuntimeError, TallykeepError):
             # End the outage, so that the next check encounters the error and raises it.
             self._outage = None
-
-
-async def wait_for_turn(
-    decide: Callable[[Any, None], Awaitable[Decided]],
-    item: object,
-    key: str | None,
-    wait_s: float | timedelta,
-) -> Decided:
-    """Repeats a call until it is allowed, or until its retry time is not within ``wait_s``."""
-    deadline_s = time.monotonic() + validate_wait(wait_s, key)
-    while True:
-        result = await decide(item, None)
-        decision: Any = result[0] if isinstance(result, tuple) else result
-        wait_ms, left_s = decision.retry_after_ms, deadline_s - time.monotonic()
-        if decision.allowed or wait_ms is None or wait_ms / 1000 > left_s:
-            return result
-        # Without the random delay, the process with the lowest latency would get every turn.
-        jitter_ms = random.uniform(0, min(JITTER_MS_MIN + wait_ms / 10, JITTER_MS_MAX))
-        await asyncio.sleep(min((wait_ms + jitter_ms) / 1000, left_s))

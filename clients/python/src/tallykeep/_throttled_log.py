@@ -1,7 +1,8 @@
 """Rate-limited logging, which summarizes an outage in a few lines."""
 
 import logging
-import time
+
+from . import _clock
 
 # Minimum interval between two log lines.
 QUIET_S = 10.0
@@ -20,6 +21,6 @@ class ThrottledLog:
     def add(self, reason: str, count: int = 1) -> None:
         """Records ``count`` failures, and logs a line if one is due."""
         self._count += count
-        if (now_s := time.monotonic()) >= self._next_s:
+        if (now_s := _clock.monotonic()) >= self._next_s:
             count, self._count, self._next_s = self._count, 0, now_s + QUIET_S
             self._logger.error("%s: %d: %s", self._label, count, reason)

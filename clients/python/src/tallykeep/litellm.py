@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import uuid
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -135,7 +135,7 @@ class TokenBudget(CustomLogger):
         if limits is not None and not {*token_limits} <= {limit.name for limit in limits}:
             raise ValueError(f"limits must contain a limit for each name in {token_limits!r}")
         # LiteLLM treats two callbacks as duplicates unless a public attribute distinguishes them.
-        self.id = uuid.uuid4().hex
+        self.id = secrets.token_hex(16)
         self._key = f"tallykeep_{self.id}"
         self._client = client
         self._type = type
