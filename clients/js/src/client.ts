@@ -16,7 +16,7 @@ import { networkOf } from "./limits/network.js";
 import { Reservation, type ReservationResult, TTL_MS_MAX } from "./limits/reservation.js";
 import type { Account, Grant, Grants, NewGrant, RefundResult, Terms, TermsChange } from "./limits/usage.js";
 import type { GrantQuery, UsagePage, UsageQuery } from "./limits/usage.js";
-import { waitForTurn, type WaitOptions } from "./limits/waiting.js";
+import { type WaitOptions, WaitQueues } from "./limits/waiting.js";
 import { type ClientOptions, parseOptions, validateToken } from "./options.js";
 import { Batcher } from "./transport/batcher.js";
 import { type BindingRoute, Cluster } from "./transport/cluster.js";
@@ -94,14 +94,15 @@ const SINGLE_DECISION_FIELDS = [...CHECK_FIELDS, ...DECISION_FIELDS];
 const SINGLE_RESERVE_FIELDS = [...CHECK_FIELDS, ...RESERVE_FIELDS];
 const CHARGE_FIELDS = [...CHECK_FIELDS, "time", "idempotencyKey"];
 
-const limiters = new WeakMap<Client, Limiter>();
+/** The key of a client's limiter. It is registered, because an adapter may come from the package's other build. */
+const LIMITER = Symbol.for("tallykeep-client.limiter");
 
 /**
  * Returns the limiter of a client, for the integrations of this package.
  * @throws {TypeError} if `client` is not a {@link Client}.
  */
 export function getLimiter(client: Client): Limiter {
-  const limiter = limiters.get(client);
+  const limiter = (client as { [LIMITER]?: Limiter } | undefined)?.[LIMITER];
   if (limiter === undefined) throw new TypeError("client must be a Client");
   return limiter;
 }
@@ -120,6 +121,7 @@ export class Client {
   readonly #logRoute: BindingRoute;
   readonly #log: AuditLog;
   readonly #entries: Batcher;
+  readonly #waitQueues = new WaitQueues();
 
   /**
    * Does no I/O.
@@ -132,7 +134,7 @@ export class Client {
     this.#logRoute = cluster.getRoute(logBinding, scriptName);
     this.#log = getLog(this.#logRoute);
     this.#entries = new Batcher(this.#logRoute, "entries");
-    limiters.set(this, this.#limiter);
+    Object.defineProperty(this, LIMITER, { value: this.#limiter });
   }
 
   /**
@@ -324,7 +326,7 @@ export class Client {
 
   #decide(body: DecisionBody, options: DecisionOptions): Promise<RateLimitResult> {
     if (options.waitMs === undefined && options.signal === undefined) return this.#sendCheck(body, options);
-    return waitForTurn(options, this.#sendCheck.bind(this, body, options));
+    return this.#waitQueues.waitForTurn(body, options, this.#sendCheck.bind(this, body, options));
   }
 
   #sendCheck(body: DecisionBody, options: DecisionOptions): Promise<RateLimitResult> {
@@ -348,9 +350,11 @@ export class Client {
       });
     if (options.waitMs === undefined && options.signal === undefined) return sendReservation();
     // The caller may repeat its key to get the same reservation, which must then still be open.
-    if (options.idempotencyKey !== undefined) return waitForTurn(options, sendReservation);
+    if (options.idempotencyKey !== undefined) return this.#waitQueues.waitForTurn(body, options, sendReservation);
     const release = async (late: Promise<ReservationResult>) => (await late).reservation?.release();
-    return waitForTurn(options, sendReservation, (late) => limiter.settlements.expect(release(late), ctx));
+    return this.#waitQueues.waitForTurn(body, options, sendReservation, (late) =>
+      limiter.settlements.expect(release(late), ctx),
+    );
   }
 }
 

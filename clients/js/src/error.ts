@@ -1,6 +1,7 @@
 /** The client's error type, and the conversion of error responses to it. */
 
 import type { RateLimitResult } from "./limits/check.js";
+import { brandClass } from "./util/brand.js";
 
 /** The codes of a 5xx which guarantee that nothing was changed. */
 const UNAPPLIED_CODES = [
@@ -27,6 +28,10 @@ type ErrorDetails = Partial<Pick<TallykeepError, "status" | "code" | "unknownLim
  * `overloaded` and `remote` have the same meaning as on the errors of a Durable Object's stub.
  */
 export class TallykeepError extends Error {
+  static {
+    brandClass(TallykeepError, "TallykeepError");
+  }
+
   /** The HTTP status of the last response, or undefined if no response arrived. */
   readonly status: number | undefined;
   /**
@@ -62,6 +67,10 @@ export class TallykeepError extends Error {
 
 /** `run` could not confirm a reservation that was given by its id, so the work did not run. */
 export class ReservationError extends TallykeepError {
+  static {
+    brandClass(ReservationError, "ReservationError");
+  }
+
   /**
    * `denied` if the limits no longer cover an expired reservation, or the cluster cannot decide that now. Otherwise the
    * reservation is `committed`, `released` or `unknown`. It becomes unknown five minutes after its settlement.

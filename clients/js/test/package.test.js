@@ -24,7 +24,7 @@ test("the npm package can be installed and imported without its optional peer de
   });
   const [{ filename, files }] = JSON.parse(packed.stdout);
   for (const { path } of files)
-    assert.match(path, /^(package\.json|README\.md|LICENSE|dist\/[a-z0-9/-]+\.(js|d\.ts))$/);
+    assert.match(path, /^(README\.md|LICENSE|(commonjs\/)?(package\.json|dist\/[a-z0-9/-]+\.(js|d\.ts)))$/);
   await writeFile(join(directory, "package.json"), '{"private":true,"type":"module"}');
   // Copy the only dependency, so that the installation needs no registry.
   await cp(join(root, "node_modules/undici"), join(directory, "node_modules/undici"), { recursive: true });
@@ -114,6 +114,12 @@ test("bundles for Workers and browsers contain no Node-specific modules", async 
       [],
     );
   }
+});
+
+test("the bundle for Next.js middleware does not name setImmediate, about which `next build` would warn", async () => {
+  const options = { conditions: ["edge-light"], bundle: true, write: false, define: { setImmediate: "UNSUPPORTED" } };
+  const { outputFiles } = await build({ ...options, entryPoints: [join(root, "dist/index.js")] });
+  assert.equal(outputFiles[0].text.includes("UNSUPPORTED"), false);
 });
 
 test("importing the package does not replace the global fetch dispatcher", async () => {

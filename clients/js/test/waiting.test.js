@@ -2,15 +2,18 @@
 
 import assert from "node:assert/strict";
 import { getEventListeners } from "node:events";
+import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import test from "node:test";
 
+import { createFetch } from "#transport";
 import { Client } from "tallykeep-client";
 
 import { ALLOWED, startCheckNode, startFakeNode, json } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
 import { start, stop } from "./support/processes.js";
 import { waitFor } from "./support/wait.js";
+import { startWorker } from "./support/workerd.js";
 
 const CHECK = { identifier: "a", type: "api" };
 const DENIED = { ...ALLOWED, allowed: false, reason: "rate_limited", remaining: 0 };
@@ -63,6 +66,100 @@ test("an abort signal cancels a call before it is sent, in flight, and while it 
   await new Promise(setImmediate);
   asleep.abort(reason);
   await assert.rejects(waiting, reason);
+});
+
+/** Returns a client, and the bodies of the requests that it sends. */
+function connectCounting({ url, ca }) {
+  const bodies = [];
+  const send = createFetch(readFileSync(ca, "utf8"));
+  const fetch = (target, init) => {
+    bodies.push(String(init.body));
+    return send(target, init);
+  };
+  return { client: new Client({ url, timeoutMs: 60_000, fetch }), bodies };
+}
+
+test("300 waiting callers send at most 3 checks each, and proceed together if there is room", async (t) => {
+  const cluster = await installCluster(t);
+  const bucket = { requests: 200, windowMs: 1_000, algorithm: "token-bucket", burst: 1 };
+  const window = { requests: 1_000, windowMs: 500, name: "tokens" };
+  const cases = {
+    bucket: { limits: bucket },
+    window: { limits: window, cost: { tokens: 10 } },
+    several: { limits: [window, { requests: 400, windowMs: 60_000 }], cost: { tokens: 10 } },
+  };
+  for (const [identifier, check] of Object.entries(cases)) {
+    const { client, bodies } = connectCounting(cluster);
+    const calls = Array.from({ length: 300 }, () => client.check({ ...check, identifier, waitMs: 120_000 }));
+    assert.ok((await Promise.all(calls)).every(({ allowed, counted }) => allowed && counted));
+    const checks = bodies.flatMap((body) => JSON.parse(body).checks).length;
+    assert.ok(checks <= 900, `${identifier}: ${checks} checks`);
+    if (identifier !== "bucket") assert.ok(bodies.length < 100, `${identifier}: ${bodies.length} requests`);
+  }
+});
+
+test("a queued caller keeps its own deadline and cancellation, and other calls do not queue", async (t) => {
+  let count = 0;
+  let isOpen = false;
+  let respond;
+  const node = await startCheckNode(t, ({ cost }) => {
+    // Hold the first caller's retry, so that it stays at the front.
+    if (++count === 2) return new Promise((resolve) => (respond = resolve));
+    return isOpen || (cost === 2 && count > 7) ? ALLOWED : { ...denyFor(1), resetTime: count };
+  });
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const [first, second] = [new AbortController(), new AbortController()];
+  const front = client.check({ ...CHECK, waitMs: 60_000, signal: first.signal });
+  await waitFor("the first caller retries", () => count === 2);
+  const join = async (options) => {
+    const before = count;
+    const result = client.check({ ...CHECK, ...options });
+    await waitFor("the first check has arrived", () => count > before);
+    return { result };
+  };
+  const { result: hurried } = await join({ waitMs: 3_000 });
+  const { result: cancelled } = await join({ waitMs: 60_000, signal: second.signal });
+  const { result: patient } = await join({ waitMs: 60_000 });
+  assert.deepEqual(await hurried, { ...denyFor(1), resetTime: 5, counted: true });
+  second.abort();
+  await assert.rejects(cancelled, { name: "AbortError" });
+  assert.equal(count, 5);
+  assert.equal((await client.check(CHECK)).resetTime, 6);
+  assert.equal((await client.check({ ...CHECK, cost: 2, waitMs: 60_000 })).allowed, true);
+  isOpen = true;
+  first.abort();
+  await assert.rejects(front, { name: "AbortError" });
+  assert.equal((await patient).allowed, true);
+  respond(ALLOWED);
+});
+
+test("in a Worker, the calls of one request never wait for those of another", async (t) => {
+  let count = 0;
+  // The first request's calls sleep for an hour. A queue behind them would never be served.
+  const node = await startCheckNode(t, () => (++count <= 3 ? denyFor(count < 3 ? 3_600_000 : 1) : ALLOWED));
+  const main = `
+    import { Client } from "tallykeep-client";
+    const client = new Client({ endpoints: ["${node.endpoint}"], timeoutMs: 60_000 });
+    export default {
+      async fetch(request, env, ctx) {
+        if (request.method === "OPTIONS") return new Response();
+        const { calls, hasContext } = await request.json();
+        const check = () => client.check({ ...${JSON.stringify(CHECK)}, waitMs: 7_200_000, ...(hasContext && { ctx }) });
+        return Response.json(await Promise.all(Array.from({ length: calls }, check)));
+      },
+    };`;
+  const worker = await startWorker(t, { "main.js": main });
+  for (const hasContext of [true, false]) {
+    count = 0;
+    const send = (calls, signal) =>
+      fetch(worker.url, { method: "POST", body: JSON.stringify({ calls, hasContext }), signal });
+    const sleeper = new AbortController();
+    const asleep = send(2, sleeper.signal);
+    await waitFor("the first request is denied", () => count === 2);
+    assert.deepEqual(await (await send(1, AbortSignal.timeout(30_000))).json(), [{ ...ALLOWED, counted: true }]);
+    sleeper.abort();
+    await assert.rejects(asleep, { name: "AbortError" });
+  }
 });
 
 test("three processes that wait on one token bucket use most of its tokens, and none of them starves", async (t) => {

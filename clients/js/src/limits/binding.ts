@@ -1,6 +1,6 @@
 /** Implements Cloudflare's rate limiting binding, `env.X.limit({ key })`, on top of a client. */
 
-import { Client } from "../client.js";
+import { type Client, getLimiter } from "../client.js";
 import { rejectUnknownFields, rejectUnknownOptions, validateName } from "../util/validate.js";
 import type { Id } from "../util/values.js";
 import { validateConfig } from "./check.js";
@@ -46,7 +46,7 @@ export interface RateLimitBindingOptions {
  * @throws {TypeError} if `client` or an option is invalid.
  */
 export function rateLimitBinding(client: Client, options: RateLimitBindingOptions): RateLimit {
-  if (!(client instanceof Client)) throw new TypeError("client must be a Client");
+  getLimiter(client);
   rejectUnknownOptions(options, ["namespaceId", "simple"]);
   const { namespaceId, simple } = options;
   if (simple !== undefined) rejectUnknownFields("simple", simple, ["limit", "period"]);

@@ -1,8 +1,9 @@
-/** Repeats a denied call until it is allowed, its deadline is near, or its caller cancels it. */
+/** Queues the denied calls that wait for the same limits, so that only the first of them polls the cluster. */
 
-import { raceAbort, sleep } from "../util/platform.js";
+import { IS_WORKERS, raceAbort, sleep } from "../util/platform.js";
 import { validateInteger } from "../util/validate.js";
-import type { RateLimitResult } from "./check.js";
+import type { Check, RateLimitResult } from "./check.js";
+import type { DecisionBody } from "./limiter.js";
 
 const WAIT_MS_MAX = 24 * 60 * 60 * 1000;
 /** The bounds of the random delay. Even the smallest must outweigh the differences between the callers' latencies. */
@@ -12,8 +13,8 @@ const JITTER_MS_MAX = 1_000;
 /** How long a call waits for its turn. */
 export interface WaitOptions {
   /**
-   * How long to repeat a denied call: 0 to 86,400,000 (a day), 0 by default. The denial is returned at once if waiting
-   * cannot help within this time. It cannot be combined with an `idempotencyKey`.
+   * How long a denied call waits for its turn: 0 to 86,400,000 (a day), 0 by default. It then returns the latest
+   * denial, or does so earlier if waiting cannot help in time. It cannot be combined with an `idempotencyKey`.
    */
   waitMs?: number | undefined;
   /**
@@ -23,28 +24,125 @@ export interface WaitOptions {
   signal?: AbortSignal | undefined;
 }
 
-/**
- * Calls `decide` until its result is final.
- * @param abandon Receives the call that was in flight when the signal was aborted.
- */
-export async function waitForTurn<Result extends RateLimitResult>(
-  { waitMs = 0, signal, idempotencyKey }: WaitOptions & { idempotencyKey?: string | undefined },
-  decide: () => Promise<Result>,
-  abandon?: (late: Promise<Result>) => void,
-): Promise<Result> {
-  validateInteger("waitMs", waitMs, 0, WAIT_MS_MAX);
-  // The cluster may store a denial under the key, and would then repeat it.
-  if (waitMs > 0 && idempotencyKey !== undefined) throw new TypeError("waitMs cannot be combined with idempotencyKey");
-  const deadlineMs = performance.now() + waitMs;
-  for (;;) {
-    signal?.throwIfAborted();
-    const decided = decide();
-    const result = await raceAbort(decided, signal, () => abandon?.(decided));
-    const { retryAfterMs } = result;
-    const leftMs = deadlineMs - performance.now();
-    if (retryAfterMs === undefined || retryAfterMs > leftMs) return result;
-    // All waiting callers receive the same retry time. Without jitter, the fastest connection would always win.
-    const jitterMs = Math.random() * Math.min(JITTER_MS_MIN + retryAfterMs / 10, JITTER_MS_MAX);
-    await sleep(Math.min(retryAfterMs + jitterMs, leftMs), signal);
+class WaitQueue {
+  callers = 0;
+  /** The latest denial. */
+  denial: RateLimitResult | undefined;
+  /** The retry time, on the `performance.now()` clock. */
+  retryAtMs = 0;
+  /** How many callers may ask without waiting for each other. */
+  room = 0;
+  #last: Promise<unknown> = Promise.resolve();
+
+  recordDenial(denial: RateLimitResult): void {
+    this.denial = denial;
+    this.retryAtMs = performance.now() + (denial.retryAfterMs ?? 0);
+    this.room = 0;
   }
+
+  /** Waits for the earlier callers. Returns a function that admits the next one, or undefined at the deadline. */
+  async reachFront(deadlineMs: number, signal: AbortSignal | undefined): Promise<(() => void) | undefined> {
+    const earlier = this.#last;
+    let leave!: () => void;
+    const left = new Promise<void>((resolve) => (leave = resolve));
+    this.#last = earlier.then(() => left);
+    let timer: ReturnType<typeof setTimeout> | undefined;
+    const reached = new Promise<boolean>((resolve) => {
+      timer = setTimeout(resolve, Math.max(0, Math.ceil(deadlineMs - performance.now())), false);
+      void earlier.then(() => resolve(true));
+    });
+    let isFirst = false;
+    try {
+      isFirst = await raceAbort(reached, signal);
+      return isFirst ? leave : undefined;
+    } finally {
+      clearTimeout(timer);
+      if (!isFirst) leave();
+    }
+  }
+}
+
+/** The queues of one client. Each exists while it has callers. */
+export class WaitQueues {
+  readonly #byScope = new WeakMap<object, Map<string, WaitQueue>>();
+
+  /**
+   * Calls `decide` at once, and after a denial whenever it is this caller's turn, until its result is final.
+   * @param abandon Receives the call that was in flight when the signal was aborted.
+   */
+  async waitForTurn<Result extends RateLimitResult>(
+    body: DecisionBody,
+    options: WaitOptions & { idempotencyKey?: string | undefined; ctx?: object | undefined },
+    decide: () => Promise<Result>,
+    abandon?: (late: Promise<Result>) => void,
+  ): Promise<Result> {
+    const { waitMs = 0, signal, idempotencyKey, ctx } = options;
+    validateInteger("waitMs", waitMs, 0, WAIT_MS_MAX);
+    // The cluster may store a denial under the key, and would then repeat it.
+    if (waitMs > 0 && idempotencyKey !== undefined)
+      throw new TypeError("waitMs cannot be combined with idempotencyKey");
+    const deadlineMs = performance.now() + waitMs;
+    const mayRetry = ({ retryAfterMs = Infinity }: Result) => retryAfterMs < deadlineMs - performance.now();
+    const ask = () => {
+      signal?.throwIfAborted();
+      const decided = decide();
+      return raceAbort(decided, signal, () => abandon?.(decided));
+    };
+    let result = await ask();
+    if (!mayRetry(result)) return result;
+
+    // A Worker may drop a request at any time, so only the calls with the same `ctx` can wait for each other.
+    const scope = IS_WORKERS ? (ctx ?? {}) : this;
+    const queues = this.#byScope.get(scope) ?? new Map<string, WaitQueue>();
+    const key = JSON.stringify({ ...body, ttlMs: body.ttlMs !== undefined, onExpiry: undefined });
+    const queue = queues.get(key) ?? new WaitQueue();
+    this.#byScope.set(scope, queues.set(key, queue));
+    queue.callers++;
+    queue.recordDenial(result);
+    const giveUp = () => ({ ...queue.denial }) as Result;
+    let leaveFront: (() => void) | undefined;
+    try {
+      do {
+        leaveFront ??= await queue.reachFront(deadlineMs, signal);
+        if (leaveFront === undefined || queue.retryAtMs > deadlineMs) return giveUp();
+        if (queue.room > 0) {
+          queue.room--;
+          leaveFront();
+          leaveFront = undefined;
+        }
+        await sleepUntil(queue.retryAtMs, deadlineMs, signal);
+        result = await ask();
+        if (!result.allowed) queue.recordDenial(result);
+        else if (leaveFront !== undefined) {
+          queue.room = countRoom("checks" in body ? body.checks : [body], result);
+          queue.retryAtMs = 0;
+        }
+      } while (mayRetry(result));
+      return result;
+    } finally {
+      leaveFront?.();
+      if (--queue.callers === 0) queues.delete(key);
+    }
+  }
+}
+
+async function sleepUntil(retryAtMs: number, deadlineMs: number, signal: AbortSignal | undefined): Promise<void> {
+  const pauseMs = retryAtMs - performance.now();
+  if (pauseMs <= 0) return;
+  // All processes receive the same retry time. Without jitter, the fastest connection would always win. Half of the
+  // spare time is left for the callers behind this one.
+  const jitterMsMax = Math.min(Math.max(JITTER_MS_MIN, pauseMs / 10), JITTER_MS_MAX, (deadlineMs - retryAtMs) / 2);
+  await sleep(pauseMs + Math.random() * jitterMsMax, signal);
+}
+
+/** Returns how many more calls with these checks fit into what an allowed one has left. */
+function countRoom(checks: readonly Check[], result: RateLimitResult): number {
+  const rooms = checks.flatMap(({ cost }, index) => {
+    const { remaining, limits } = result.results?.[index] ?? result;
+    const findCost = (name: string | null) => (typeof cost === "number" ? cost : cost?.[name ?? ""]) || 1;
+    // The result of a single limit has no name, but the cost can name only that limit.
+    if (limits === undefined) return remaining / findCost(Object.keys(cost ?? {})[0] ?? null);
+    return limits.filter((one) => !one.soft && !one.skipped).map((one) => one.remaining / findCost(one.name));
+  });
+  return Math.floor(Math.min(...rooms));
 }

@@ -6,8 +6,11 @@
  */
 export const IS_WORKERS = globalThis.navigator?.userAgent === "Cloudflare-Workers";
 
-/** Whether the APIs of Node.js work. The edge runtime of Next.js defines some of them as functions that throw. */
-const HAS_NODE_APIS = !IS_WORKERS && !("EdgeRuntime" in globalThis) && typeof setImmediate === "function";
+/**
+ * Whether the APIs of Node.js work. The edge runtime of Next.js defines some of them as functions that throw, and
+ * `next build` warns about their names unless they are read from `globalThis`.
+ */
+const HAS_NODE_APIS = !IS_WORKERS && !("EdgeRuntime" in globalThis) && typeof globalThis.setImmediate === "function";
 
 /** Calls `hook` when the process exits, where the platform allows it. Passing the same hook again changes nothing. */
 export function runAtExit(hook: () => void): void {
@@ -22,7 +25,7 @@ const HAS_IMMEDIATE = HAS_NODE_APIS && !("Deno" in globalThis);
  * incoming requests are handled before the callback.
  */
 export function whenIdle(callback: () => void): void {
-  if (HAS_IMMEDIATE) setImmediate(callback);
+  if (HAS_IMMEDIATE) globalThis.setImmediate(callback);
   else queueMicrotask(callback);
 }
 
