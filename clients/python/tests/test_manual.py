@@ -50,8 +50,9 @@ def url(cluster: InstalledCluster) -> str:
 
 
 def test_every_python_block_is_tested() -> None:
-    # One Python block is not run here: the module for the LiteLLM proxy. tests/e2e/litellm runs it.
-    assert len(SAMPLES) == len(code_blocks(TEXT, "python")) - len(FRAMEWORKS) - 1 == 12
+    # tests/e2e/litellm runs the module for the LiteLLM proxy, and tests/e2e/proxies the four
+    # blocks for nginx.
+    assert len(SAMPLES) == len(code_blocks(TEXT, "python")) - len(FRAMEWORKS) - 1 - 4 == 12
     assert all(any(text in code for code, _ in SAMPLES) for text in FOLLOW_UP_COMMANDS)
 
 

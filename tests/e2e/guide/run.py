@@ -27,7 +27,7 @@ BLOCK = re.compile(
     r"(?ms)^(?: *<!-- (?P<note>not run: [^\n]*|only: \w+) -->\n)?"
     r" *```(?P<language>\w*)\n(?P<text>.*?)^ *```\n"
 )
-FILE_NAME = re.compile(r"(?://|#) ([\w./-]+\.(?:js|py))\n")
+FILE_NAME = re.compile(r"(?://|#) ([\w./-]+\.(?:c?js|py))\n")
 # UUIDs, request ids and times differ between runs.
 VOLATILE = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|[0-9a-f]{32}|\d{13}|[\d-]{10}T[\d:.]+Z")
 SEPARATOR = "=== end of step ==="
