@@ -124,6 +124,7 @@ case $suite in
     ;;
   proxies)
     NGINX=$(debian_program nginx usr/sbin/nginx) || not_checked "nginx and Traefik: install nginx"
+    npm_install clients/js
     NGINX=$NGINX pytest_in proxies "$@"
     ;;
   shipper)
