@@ -14,6 +14,13 @@ const textOf = (stream) => new Response(stream).text();
 
 const queryEntries = async (client, filter) => (await client.query(filter)).entries;
 
+test("an export asks for no compression, which Node 20 reads in quadratic time", async (t) => {
+  const node = await startFakeNode(t, (_, response) => response.end("{}"));
+  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  assert.equal(await textOf(await client.export()), "{}");
+  assert.equal(node.requests[0].headers["accept-encoding"], "identity");
+});
+
 test("an undefined or null value is rejected where it would select more than the caller meant", async () => {
   const client = new Client({ url: cluster.url });
   const account = { type: "api", identifier: "u" };

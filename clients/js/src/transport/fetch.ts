@@ -4,6 +4,7 @@
 
 import type { Settings } from "../options.js";
 import { readBounded } from "../util/bytes.js";
+import { HAS_NODE_APIS } from "../util/platform.js";
 import { RESPONSE_BYTES_MAX, TIMEOUT, type WireResponse, type Transport, type WireRequest } from "./transport.js";
 
 /** How Node.js, Bun and Deno report that no connection was established. Other platforms hide the cause. */
@@ -40,6 +41,8 @@ async function exchange(
   controller: AbortController,
   send: typeof fetch,
 ): Promise<WireResponse> {
+  // Node 20 decompresses a stream in quadratic time, because it copies the socket's backlog again and again.
+  if (HAS_NODE_APIS && method === "GET") headers = { ...headers, "accept-encoding": "identity" };
   // Nodes never redirect, and the token must not be sent to another server.
   const init = { method, headers, body: body ?? null, redirect: "manual", signal: controller.signal } as const;
   const fetched = await send(endpoint + path, init);

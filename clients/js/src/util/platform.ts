@@ -10,7 +10,8 @@ export const IS_WORKERS = globalThis.navigator?.userAgent === "Cloudflare-Worker
  * Whether the APIs of Node.js work. The edge runtime of Next.js defines some of them as functions that throw, and
  * `next build` warns about their names unless they are read from `globalThis`.
  */
-const HAS_NODE_APIS = !IS_WORKERS && !("EdgeRuntime" in globalThis) && typeof globalThis.setImmediate === "function";
+export const HAS_NODE_APIS =
+  !IS_WORKERS && !("EdgeRuntime" in globalThis) && typeof globalThis.setImmediate === "function";
 
 /** Calls `hook` when the process exits, where the platform allows it. Passing the same hook again changes nothing. */
 export function runAtExit(hook: () => void): void {
