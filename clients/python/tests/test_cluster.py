@@ -489,3 +489,17 @@ def test_token_restricted_to_a_name_prefix_can_use_only_limiters_with_that_prefi
     with pytest.raises(RequestError) as caught:
         restricted.check(name, "b", **limit)
     assert caught.value.code == "name_not_allowed"
+
+
+def test_feed_takes_a_page_size_and_can_start_now(
+    connect: Connect, cluster: InstalledCluster
+) -> None:
+    client, type = connect(cluster.url, timeout_s=60), unique_name()
+    ids = [client.log(type, "early") for _ in range(3)]
+    page = client.read_feed(type=type, limit=2)
+    assert ([one.entry.id for one in page.entries], page.more) == (ids[:2], True)
+    now = client.read_feed(type=type, start="now")
+    assert not now.entries
+    late = client.log(type, "late")
+    page = client.read_feed(type=type, cursor=now.cursor, wait_ms=30_000)
+    assert [one.entry.id for one in page.entries] == [late]

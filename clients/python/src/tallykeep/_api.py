@@ -410,9 +410,12 @@ def query(filters: Filter, limit: int | None, cursor: str | None) -> Request[Pag
     return Request("/query", _parse_page, lossy_json(body), is_audit=True, is_read=True)
 
 
-def read_feed(filters: Filter, cursor: str | None, wait: Duration) -> Request[FeedPage]:
+def read_feed(
+    filters: Filter, cursor: str | None, start: str | None, limit: int | None, wait: Duration
+) -> Request[FeedPage]:
     wait_ms = validate_duration("wait_ms", wait, 0, FEED_WAIT_MS_MAX)
-    body = lossy_json(_filter_fields(filters) | _drop_none({"cursor": cursor, "waitMs": wait_ms}))
+    options = {"cursor": cursor, "start": start, "limit": limit, "waitMs": wait_ms}
+    body = lossy_json(_filter_fields(filters) | _drop_none(options))
     wait_s = wait_ms / 1000
     return Request("/feed", _parse_feed_page, body, is_audit=True, is_read=True, wait_s=wait_s)
 

@@ -6,7 +6,7 @@ import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Any, Unpack
+from typing import Any, Literal, Unpack
 
 from . import _api, _clock, _settings
 from ._api import OMITTED, Format, Json
@@ -497,17 +497,24 @@ class AsyncClient:
         return await self._session.execute(_api.query(filters, limit, cursor))
 
     async def read_feed(
-        self, *, cursor: str | None = None, wait_ms: Duration = 0, **filters: Unpack[Filter]
+        self,
+        *,
+        cursor: str | None = None,
+        start: Literal["oldest", "now"] | None = None,
+        limit: int | None = None,
+        wait_ms: Duration = 0,
+        **filters: Unpack[Filter],
     ) -> FeedPage:
         """Returns the next entries that match all filters (:class:`Filter`, without ``order``), in
-        commit order. The feed continues at the ``cursor`` of the previous page, or else starts at
-        the oldest entry. If there are no entries, the call waits for up to ``wait_ms``, 0 to
-        30,000, which extends the timeout.
+        commit order. The feed continues at the ``cursor`` of the previous page, or else begins at
+        ``start``, by default the oldest entry. A page has at most ``limit`` entries, 1 to 10,000.
+        If there are none, the call waits for up to ``wait_ms``, 0 to 30,000, which extends the
+        timeout.
 
         Errors as for :meth:`query`. A RequestError has the code ``cursor_expired`` or
         ``foreign_cursor`` if the feed cannot continue at the cursor.
         """
-        return await self._session.execute(_api.read_feed(filters, cursor, wait_ms))
+        return await self._session.execute(_api.read_feed(filters, cursor, start, limit, wait_ms))
 
     @asynccontextmanager
     async def export(
