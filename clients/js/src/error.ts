@@ -50,7 +50,7 @@ export class TallykeepError extends Error {
   readonly overloaded: boolean;
   /** Whether the error came from the cluster rather than from this client. */
   readonly remote: boolean;
-  /** For a commit's `unknown_limit`: the names in the cost that were rejected. Nodes before 0.5.0 omit them. */
+  /** For a commit's `unknown_limit`: the names in the cost that were rejected. */
   declare readonly unknownLimits?: readonly string[] | undefined;
 
   constructor(message: string, { status, code, unknownLimits, retryable, cause }: ErrorDetails) {

@@ -32,8 +32,6 @@ test("a job's run throws a retryable denial if the cluster cannot confirm its re
     [undefined, { extend: EXPIRED, confirm: OUTAGE }],
     ["deny", { extend: OUTAGE }],
     ["deny", { extend: EXPIRED, confirm: OUTAGE }],
-    ["allow", { extend: EXPIRED, confirm: [503, "not_yet_supported"] }],
-    ["allow", { extend: EXPIRED, confirm: [404, "not_found"] }],
     ["allow", { extend: EXPIRED, confirm: [507, "reservations_full"] }],
     ["allow", { extend: SETTLED, job: OUTAGE }],
   ]) {

@@ -40,8 +40,6 @@ def route(**responses: Any) -> Any:
         ("deny", {"extend": EXPIRED, "confirm": OUTAGE}),
         ("local", {"extend": OUTAGE}),
         ("local", {"extend": EXPIRED, "confirm": OUTAGE}),
-        ("allow", {"extend": EXPIRED, "confirm": (503, "not_yet_supported")}),
-        ("allow", {"extend": EXPIRED, "confirm": (404, "not_found")}),
         ("allow", {"extend": EXPIRED, "confirm": FULL}),
         ("allow", {"extend": SETTLED, "job": OUTAGE}),
     ],

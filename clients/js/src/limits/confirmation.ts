@@ -39,9 +39,7 @@ export async function renewOrReadmit(route: BindingRoute, id: string, signal?: A
   } catch (error) {
     // No fallback applies to a full quota, because the reservation is known to have expired.
     if (isUndecided(error) && error.status === 507) throw explainFailure(id, error);
-    // SINCE_0_4: an older cluster has no `/confirm`.
-    if (!hasCode(error, "not_found") && !hasCode(error, "not_yet_supported")) throw error;
-    throw new ReservationError(id, "denied", "it has expired, and the cluster awaits an upgrade", denyForNow());
+    throw error;
   }
 }
 

@@ -93,12 +93,10 @@ export class UnacknowledgedReservations {
     call.released ??= new ReleaseOutcome();
     const body = result.body as { code?: string; reservation?: string; expiredReservation?: string };
     const reservation = body.reservation ?? body.expiredReservation;
-    // SINCE_0_4: an older cluster does not name an expired reservation.
-    const isCharged = body.code === "reservation_expired" && call.body.onExpiry === "charge";
     if (reservation !== undefined) {
       const item = { reservation, action: "release" } as const;
       void this.settlements.send({ item, checks: call.checks, isUnawaited: true, mayBeSettled: false }, true, ctx);
-    } else if (isCharged || mayHaveBeenApplied(result.status, body.code)) {
+    } else if (mayHaveBeenApplied(result.status, body.code)) {
       return abandonReservation(call, replyError("reservation", result));
     }
     call.released.resolve(true);

@@ -40,9 +40,6 @@ async def renew_or_readmit(session: Session, id: str) -> int:
         # No fallback applies to a full quota, because the reservation is known to have expired.
         if error.status == 507:
             raise _deny_for_now(id, error) from error
-        # SINCE_0_4: an older cluster has no `/confirm`.
-        if error.code in ("not_found", "not_yet_supported"):
-            raise _deny_for_now(id, "it has expired, and the cluster awaits an upgrade") from error
         if error.code not in INVALID_COST_CODES:
             raise
         raise _report_denial(id, deny("rate_limited"), error) from error

@@ -250,15 +250,13 @@ class Reports:
         self, reservation: UnacknowledgedReservation, result: Reserved | Exception
     ) -> None:
         """Releases the reservation that the result of a retry names, and ends its future."""
-        item, released = reservation
+        _, released = reservation
         id = result[1] if isinstance(result, tuple) else None
         if has_expired(result):
             id = result._expired_reservation
-        # SINCE_0_4: an older cluster does not name an expired reservation.
-        is_charged = has_expired(result) and item["onExpiry"] == "charge"
         if id is not None:
             self.settle(Settlement(id, "release"))
-        elif is_charged or _is_in_doubt(result):
+        elif _is_in_doubt(result):
             _abandon_reservations([reservation], result)
             return
         released.set_result(None)

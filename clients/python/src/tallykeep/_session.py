@@ -21,7 +21,6 @@ from ._batches import Batches, copy_error
 from ._checks import ValidCheck, log_invalid_cost
 from ._fallback import Fallback, Held, deny
 from ._http import Response
-from ._names import normalize_name
 from ._nodes import Nodes
 from ._reports import Reports, has_expired, is_superseded, send_settlements
 from ._settings import Settings, validate_wait
@@ -368,9 +367,7 @@ class Session:
                 released.cancel()
             return self.fallback.decide(checks, ttl_ms, error, released)
         if isinstance(error, RequestError) and error.code in INVALID_COST_CODES:
-            # The message of a 0.4 node names neither the cost nor the limit.
-            costs = normalize_name(", ".join(repr(check.cost) for check in checks))
-            log_invalid_cost(checks, f"{error} (the cost is {costs})")
+            log_invalid_cost(checks, error)
             return deny("rate_limited", len(checks)), None
         raise copy_error(error)
 
