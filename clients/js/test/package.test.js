@@ -26,8 +26,9 @@ test("the npm package can be installed and imported without its optional peer de
   for (const { path } of files)
     assert.match(path, /^(README\.md|LICENSE|(commonjs\/)?(package\.json|dist\/[a-z0-9/-]+\.(js|d\.ts)))$/);
   await writeFile(join(directory, "package.json"), '{"private":true,"type":"module"}');
-  // Copy the only dependency, so that the installation needs no registry.
-  await cp(join(root, "node_modules/undici"), join(directory, "node_modules/undici"), { recursive: true });
+  // Copy the dependencies, so that the installation needs no registry.
+  for (const name of Object.keys(manifest.dependencies))
+    await cp(join(root, "node_modules", name), join(directory, "node_modules", name), { recursive: true });
   await run("npm", ["install", "--offline", "--no-audit", "--no-fund", `./${filename}`], { cwd: directory });
   await writeFile(
     join(directory, "main.js"),
@@ -84,8 +85,8 @@ test("the npm package can be installed and imported without its optional peer de
   );
 });
 
-test("undici is the only required dependency, and development dependencies are pinned", () => {
-  assert.deepEqual(Object.keys(manifest.dependencies), ["undici"]);
+test("only two dependencies are required, and development dependencies are pinned", () => {
+  assert.deepEqual(Object.keys(manifest.dependencies), ["@noble/hashes", "undici"]);
   const optional = Object.entries(manifest.peerDependenciesMeta).map(([name, meta]) => [name, meta.optional]);
   assert.deepEqual(
     optional,

@@ -3,9 +3,10 @@
  * choosing its text. The cluster alters values that it cannot store in the same way.
  */
 
+import { sha256 } from "@noble/hashes/sha2.js";
+
 import { isLongerThan, toHex, toUtf8 } from "../util/bytes.js";
 import { truncateWithDigest, normalizeName } from "../util/name.js";
-import { sha256 } from "../util/sha256.js";
 import { parseId, spellDistinctId } from "../util/values.js";
 import { createReplacer, expandBuiltIn } from "./built-ins.js";
 

@@ -5,8 +5,11 @@
  * first half identifies the object, and the second proves that it belongs to this namespace.
  */
 
+// `idFromName` returns no promise, so it cannot use WebCrypto.
+import { hmac } from "@noble/hashes/hmac.js";
+import { sha256 } from "@noble/hashes/sha2.js";
+
 import { fromHex, randomBytes, toLossyUtf8, toHex, toUtf8, toWtf8 } from "../util/bytes.js";
-import { hmacSha256, sha256 } from "../util/sha256.js";
 
 /** Length of each half of an id. */
 const HALF_BYTES = 16;
@@ -102,7 +105,7 @@ export class IdFactory {
   }
 
   #mac(message: Uint8Array): Uint8Array {
-    return hmacSha256(this.#key, message).subarray(0, HALF_BYTES);
+    return hmac(sha256, this.#key, message).subarray(0, HALF_BYTES);
   }
 }
 

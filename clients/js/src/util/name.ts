@@ -3,8 +3,9 @@
  * they agree on the resulting name.
  */
 
+import { sha256 } from "@noble/hashes/sha2.js";
+
 import { isLongerThan, toHex, toUtf8 } from "./bytes.js";
-import { sha256 } from "./sha256.js";
 
 /** Maximum length of a name that the cluster accepts. */
 export const NAME_BYTES_MAX = 512;

@@ -1,17 +1,26 @@
 /** Runs a Worker in real workerd. */
 
-import { copyFile, mkdir, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
+import { copyFile, mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 
+import { build } from "esbuild";
 import workerd from "workerd";
 
 import { reservePorts } from "./ports.js";
 import { start, stop } from "./processes.js";
 import { waitFor } from "./wait.js";
 
-const dist = fileURLToPath(new URL("../../dist/", import.meta.url));
+// workerd has no package resolution, and finds modules only by name. So bundle the package, as wrangler does.
+const { outputFiles } = await build({
+  entryPoints: [fileURLToPath(new URL("../../dist/index.js", import.meta.url))],
+  conditions: ["workerd", "worker", "browser"],
+  format: "esm",
+  keepNames: true,
+  bundle: true,
+  write: false,
+});
 
 /**
  * Starts a Worker from `modules`, given as `{ name: source }`, and returns its URL and output. It is stopped in
@@ -27,17 +36,7 @@ export async function startWorker(context, modules, { objects = false, onDisk = 
     await worker?.end();
     await rm(directory, { recursive: true, force: true });
   });
-  const all = Object.entries(modules);
-  for (const file of await readdir(dist, { recursive: true })) {
-    if (!file.endsWith(".js") || file === "transport/node.js") continue;
-    // workerd has no package resolution, and finds modules only by name. So register `index.js` under the name
-    // `tallykeep-client`. The other files keep their paths, so that relative imports still work.
-    const source = await readFile(join(dist, file), "utf8");
-    // A bundler would normally resolve `#transport` through package.json. There is no bundler here, so rewrite the
-    // import.
-    const resolved = source.replace('"#transport"', '"./fetch.js"');
-    all.push([file === "index.js" ? "tallykeep-client" : file, resolved]);
-  }
+  const all = Object.entries({ ...modules, "tallykeep-client": outputFiles[0].text });
   const embedded = await Promise.all(
     all.map(async ([name, source], index) => {
       await writeFile(join(directory, `${index}.js`), source);
