@@ -92,7 +92,7 @@ test("run reports a reservation that was committed as failed as released", async
 });
 
 test("a running job keeps confirming its reservation after a denial", async (t) => {
-  const responses = { extend: { expiresInMs: 1 }, confirm: [503, "not_yet_supported"] };
+  const responses = { extend: { expiresInMs: 1 }, confirm: [507, "reservations_full"] };
   const { client, calls } = await setUp(t, responses);
   await client.reservation("job").run(() => {
     responses.extend = EXPIRED;

@@ -140,7 +140,7 @@ def test_running_job_keeps_confirming_its_reservation_after_a_denial(
 ) -> None:
     (node,) = nodes(route(extend={"expiresInMs": 1}))
     with connect([node.endpoint], timeout_s=60).reservation("job"):
-        node.handler = route(extend=EXPIRED, confirm=(503, "not_yet_supported"))
+        node.handler = route(extend=EXPIRED, confirm=FULL)
         wait_for(
             "the confirmation is repeated",
             lambda: sum(one.path.endswith("/confirm") for one in node.requests) > 1,

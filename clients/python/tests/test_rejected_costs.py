@@ -202,4 +202,5 @@ def test_with_block_that_the_fallback_allowed_is_charged_despite_a_wrong_cost(
     node.handler = reject_typo
     wait_for("the charge", lambda: list_charges(node)[-1]["cost"] == charged)
     assert list_charges(node)[-1].keys() == {"type", "identifier", "cost", "time"}
+    wait_for("the line is logged", lambda: any(text in line for line in caplog.messages))
     assert sum(text in line for line in caplog.messages) == 1
