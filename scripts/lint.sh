@@ -2,7 +2,7 @@
 #
 # Runs the checks that need no compilation: scripts/lint.sh [--fix]
 #
-# It checks formatting, lints, the CI workflows, the manual, and the dependencies' licences and security advisories.
+# It checks formatting, lints, the web page's types, the CI workflows, the manual, and the dependencies' licences and security advisories.
 # With --fix, it formats the sources first.
 
 source "$(dirname "$0")/lib.sh"
@@ -11,6 +11,7 @@ if conda_install lint actionlint=1.7.12 biome=2.4.10 cargo-deny=0.19.0 go-shfmt=
   shellcheck=0.11.0; then
   PATH=$tools/lint/bin:$PATH
 fi
+if conda_install typescript typescript=5.9.3; then PATH=$tools/typescript/bin:$PATH; fi
 
 code=0
 run() {
@@ -41,6 +42,7 @@ run cargo update --manifest-path fuzz/Cargo.toml --workspace --locked --quiet
 run_ruff format --check
 run_ruff check
 run biome ci --error-on-warnings
+run tsc --project .config/tsconfig.json
 run shfmt --indent 2 --case-indent --diff "${shell[@]}"
 run shellcheck --rcfile .config/shellcheckrc --external-sources "${shell[@]}"
 run actionlint .github/workflows/*.yml

@@ -37,6 +37,29 @@ need() {
   PATH=$PATH:$tools/$1/bin
 }
 
+# Extracts Debian's Chromium, with the libraries and fonts that this machine lacks, and prints the path of a script that
+# starts it. It keeps package lists of its own, so it does not need root.
+unpack_chromium() {
+  local folder=$tools/chromium packages
+  if [ ! -d "$folder" ]; then
+    have apt-get && mkdir -p "$tools/apt/partial" || return 1
+    echo "Dir::State::Lists \"$tools/apt\"; Dir::Cache \"$tools/apt\";" >"$tools/apt.conf"
+    export APT_CONFIG=$tools/apt.conf
+    apt-get update -qq >&2 || return 1
+    mapfile -t packages < <(apt-get install --simulate --no-install-recommends chromium | awk '/^Inst/ { print $2 }')
+    # Ubuntu has no such package, only one that installs a snap.
+    [[ " ${packages[*]} " == *" chromium "* ]] && debian_unpack chromium "${packages[@]}" fonts-dejavu-core || return 1
+  fi
+  echo "<fontconfig><dir>$folder/usr/share/fonts</dir><cachedir>$folder/cache</cachedir></fontconfig>" >"$folder/fonts.conf"
+  cat >"$folder/start" <<END
+#!/bin/sh
+export FONTCONFIG_FILE="$folder/fonts.conf"
+export LD_LIBRARY_PATH="$(printf '%s:' "$folder"/{,usr/}lib/*-linux-gnu{,/pulseaudio})$folder/usr/lib/chromium"
+exec "$folder/usr/lib/chromium/chromium" "\$@"
+END
+  chmod +x "$folder/start" && echo "$folder/start"
+}
+
 suite=${1:-}
 [[ $suite =~ ^(js|python|flood|queues|conformance|ui|chaos|disks|evidence|openapi|generated|litellm|proxies|shipper|import|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
@@ -96,7 +119,7 @@ case $suite in
     node clients/js/conformance/main.js "$@"
     ;;
   ui)
-    CHROMIUM_BIN=${CHROMIUM_BIN:-$(type -P chromium || type -P chromium-browser || type -P google-chrome)} ||
+    CHROMIUM_BIN=${CHROMIUM_BIN:-$(type -P chromium || type -P chromium-browser || type -P google-chrome || unpack_chromium)} ||
       { not_checked "the web page: install Chromium, or set CHROMIUM_BIN" && exit; }
     export CHROMIUM_BIN
     npm_install clients/js

@@ -3,6 +3,7 @@
  */
 
 import { parseExact } from "./exact.js";
+import { viewSignal } from "./lifetime.js";
 import * as token from "./token.js";
 
 const TIMEOUT_MS = 15_000;
@@ -17,37 +18,37 @@ const SIGNED_OUT = {
   title: "Not signed in",
   detail: "A proxy in front of the node did not accept this browser's session.",
 };
-const ACCESS_PATH = "ui/access";
+const UNAUTHORIZED = { status: 401, title: "Unauthorized", detail: "A valid token is needed." };
 
 /**
  * What the token may do. `isAuditOnly` is true if it is restricted to a `tenant`, or to the audit bindings in `logs`.
  */
 export const access = {};
-/** Is pending while `access` is being loaded. */
-let accessLoaded;
 
-/**
- * Updates `access`, and calls `onLoaded`. Other requests wait until that has succeeded, so that `onLoaded` can abort
- * those that the node would refuse and record.
- */
-export async function loadAccess(signal, onLoaded) {
-  accessLoaded ??= Promise.withResolvers();
-  const { needsToken, ...found } = await getJson(ACCESS_PATH, { signal });
-  if (needsToken) {
-    const problem = toError({ status: 401, title: "Unauthorized", detail: "A valid token is needed." });
-    token.prompt(problem);
-    throw problem;
-  }
+/** Updates `access`. */
+export async function loadAccess(signal) {
+  const { needsToken, ...found } = await getJson("ui/access", { signal });
+  if (needsToken) throw rejectToken(UNAUTHORIZED, token.current());
   Object.assign(access, found);
-  onLoaded();
-  accessLoaded.resolve();
-  accessLoaded = undefined;
+}
+
+/** Ends the session if it still uses `bearer`, and returns the error for `problem`. */
+function rejectToken(problem, bearer) {
+  const error = toError(problem);
+  if (bearer === token.current()) document.dispatchEvent(new CustomEvent("rejected", { detail: error }));
+  return error;
 }
 
 /** Creates an error from problem details (RFC 9457): `status`, `code`, `title` and `detail`. */
 export const toError = (problem) => Object.assign(new Error(problem.detail ?? problem.title), problem);
 
-async function send(path, { method = "GET", body, revision, key, signal, timeoutMs = TIMEOUT_MS } = {}, bearer) {
+/**
+ * Sends a request to the node once, and returns the response.
+ * @throws {Error} with problem details if the status is not 2xx, or with the status 0 if no response arrives
+ */
+async function send(path, { method = "GET", body, revision, key, signal, timeoutMs }, bearer) {
+  // No token has other characters, and a browser cannot send most of them.
+  if (/[^!-~]/.test(bearer ?? "")) throw rejectToken(UNAUTHORIZED, bearer);
   const headers = bearer ? { Authorization: `Bearer ${bearer}` } : {};
   if (revision !== undefined) headers["If-Match"] = `"${revision}"`;
   if (key !== undefined) headers["Idempotency-Key"] = `"${key}"`;
@@ -57,35 +58,40 @@ async function send(path, { method = "GET", body, revision, key, signal, timeout
     options.body = JSON.stringify(body);
     headers["Content-Type"] = "application/json";
   }
-  try {
-    return await fetch(path, options);
-  } catch (error) {
+  const response = await fetch(path, options).catch((error) => {
     if (signal?.aborted) throw error;
     const detail =
       error.name === "TimeoutError" ? "The node did not respond in time." : "The node could not be reached.";
     throw toError({ status: 0, code: "unreachable", title: "No response", detail });
-  }
+  });
+  // The API never redirects, returns a web page, or refuses without a code. Sign-on proxies do.
+  const isWebPage = response.ok && response.headers.get("Content-Type")?.startsWith("text/html");
+  if (response.type === "opaqueredirect" || isWebPage) throw toError(SIGNED_OUT);
+  if (response.ok) return response;
+  const { code, title, detail } = await response.json().catch(() => ({}));
+  if ([401, 403].includes(response.status) && typeof code !== "string") throw toError(SIGNED_OUT);
+  const problem = { status: response.status, code, title: title ?? response.statusText, detail };
+  throw response.status === 401 ? rejectToken(problem, bearer) : toError(problem);
+}
+
+/** Reads from the node, and returns the response. Without a `signal`, the request ends with the current view. */
+export function request(path, { signal = viewSignal(), timeoutMs = TIMEOUT_MS, ...options } = {}) {
+  return send(path, { ...options, signal, timeoutMs }, token.current());
 }
 
 /**
- * Sends a request to the node, and asks the user for a token if one is needed. Returns the response.
- * @throws {Error} with problem details if the status is not 2xx, or with the status 0 if no response arrives
+ * Sends a change with the token `bearer`, and waits for as long as it takes. Returns the response's body, in which
+ * `isReplayed` is true if the node had already applied this change.
  */
-export async function request(path, options) {
-  for (;;) {
-    if (path !== ACCESS_PATH) await accessLoaded?.promise;
-    const used = token.current();
-    const response = await send(path, options, used);
-    // The API never redirects, returns a web page, or refuses without a code. Sign-on proxies do.
-    const isWebPage = response.ok && response.headers.get("Content-Type")?.startsWith("text/html");
-    if (response.type === "opaqueredirect" || isWebPage) throw toError(SIGNED_OUT);
-    if (response.ok) return response;
-    const { code, title, detail } = await response.json().catch(() => ({}));
-    if ([401, 403].includes(response.status) && typeof code !== "string") throw toError(SIGNED_OUT);
-    const problem = toError({ status: response.status, code, title: title ?? response.statusText, detail });
-    if (response.status !== 401) throw problem;
-    // The user may have entered a token for another request meanwhile.
-    if (token.current() === used && !(await token.prompt(problem))) throw problem;
+export async function sendChange(path, options, bearer) {
+  try {
+    const response = await send(path, options, bearer);
+    return { ...(await response.json()), isReplayed: response.headers.has("Idempotency-Replayed") };
+  } catch (error) {
+    // Only the node's own errors say that nothing was changed. Those of a proxy have no code.
+    const isUnknown = !error.status || (error.status >= 500 && (error.code ?? "internal") === "internal");
+    if (!isUnknown) throw error;
+    throw toError({ title: "No response", detail: "The response was incomplete.", ...error, code: "unknown_outcome" });
   }
 }
 
@@ -142,7 +148,7 @@ export async function listBindings(className, signal) {
 /** Encodes names as path segments. Throws for `.` and `..`, which browsers drop even if they are percent-encoded. */
 export function encodePath(...names) {
   if (names.some((name) => name === "." || name === ".."))
-    throw new Error("the names . and .. cannot be part of a URL");
+    throw toError({ title: "Unusable name", detail: "A browser cannot send the names . and .. in a path." });
   return names.map(encodeURIComponent).join("/");
 }
 

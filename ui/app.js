@@ -1,13 +1,17 @@
 /** The entry point of the page: its views, the navigation between them, and the parts that are always visible. */
 
 import { access, loadAccess } from "./api.js";
+import { clearNotices } from "./change.js";
 import { fill, h } from "./dom.js";
 import { escapeText, refreshTimes, safeText, timeOfDay } from "./format.js";
+import { endSession, endView, sessionSignal, viewSignal } from "./lifetime.js";
+import { startLoading } from "./load.js";
 import { problemBox } from "./problem.js";
 import * as recorder from "./recorder.js";
 import { link, navigate, parseHash } from "./router.js";
 import * as token from "./token.js";
 import * as audit from "./views/audit.js";
+import * as blocks from "./views/blocks.js";
 import * as cluster from "./views/cluster.js";
 import * as customer from "./views/customer.js";
 import * as overview from "./views/overview.js";
@@ -16,28 +20,22 @@ import * as tail from "./views/tail.js";
 import * as usage from "./views/usage.js";
 import * as watch from "./watch.js";
 
-const VIEWS = { overview, usage, customer, policies, audit, cluster, tail };
+const VIEWS = { overview, usage, customer, policies, blocks, audit, cluster, tail };
 /** The sections of the navigation. Each opens its first view. */
 const SECTIONS = [
   { title: "Overview", views: ["overview"] },
-  { title: "Limits and usage", views: ["usage", "policies", "customer"] },
+  { title: "Limits and usage", views: ["usage", "policies", "blocks", "customer"] },
   { title: "Audit log", views: ["audit"] },
   { title: "Cluster", views: ["cluster", "tail"] },
 ];
-const TABS = { usage: "Usage", policies: "Policies", cluster: "Nodes", tail: "Live requests" };
-const RETRY_MS = 1_000;
+const TABS = { usage: "Usage", policies: "Policies", blocks: "Blocks", cluster: "Nodes", tail: "Live requests" };
 
 const main = document.getElementById("main");
 const search = document.getElementById("search");
 const sections = document.getElementById("sections");
 const whereabouts = document.getElementById("whereabouts");
 const trouble = document.getElementById("trouble");
-/** Is aborted by the next attempt to find out what the token may do. */
-let connecting;
-/** The `access` for which the page is drawn, as `json`, and the `controller` that stops its polling. */
-let session;
-/** Is aborted when the user leaves the current view. */
-let lifetime;
+const signOut = document.getElementById("sign-out");
 
 const viewLink = (view, text, isCurrent) => h("a", { href: link([view]), "aria-current": isCurrent && "page" }, text);
 
@@ -57,9 +55,9 @@ function showView(event) {
   const body = h("div", { class: `view view-${name}` });
   const focused = document.activeElement.name;
   main.replaceChildren(heading, TABS[name] ? h("nav", { class: "tabs", "aria-label": "Views" }, tabs) : "", body);
-  lifetime?.abort();
-  lifetime = new AbortController();
-  VIEWS[name].mount(body, route, lifetime.signal);
+  endView();
+  clearNotices();
+  VIEWS[name].mount(body, route, viewSignal());
   // Keyboard and screen reader users continue in the form that they submitted, or else at the new view.
   if (event) (body.querySelector("form")?.elements[focused] ?? heading).focus({ preventScroll: true });
   window.scrollTo(0, 0);
@@ -76,21 +74,19 @@ function otherNodeLinks() {
   return h("p", {}, lastResponse, watch.otherPageLinks());
 }
 
+/** Ends everything that the token began, and removes all that it has read. */
 function closeSession() {
-  session?.controller.abort();
-  session = undefined;
-  lifetime?.abort();
+  endSession();
+  clearNotices();
   search.hidden = true;
-  for (const element of [main, sections, whereabouts]) fill(element);
+  signOut.hidden = !token.current();
+  document.title = "tallykeep";
+  for (const element of [main, sections, whereabouts, trouble, document.getElementById("live")]) fill(element);
 }
 
-/** Draws the page for the token's access. If that has not changed, the view stays, with any unsaved input. */
+/** Draws the page for the token's access. */
 function openSession() {
-  const json = JSON.stringify(access);
-  if (session?.json === json) return;
-  closeSession();
-  session = { json, controller: new AbortController() };
-  const { signal } = session.controller;
+  const signal = sessionSignal();
   fill(trouble);
   if (access.isAuditOnly) {
     fill(whereabouts, access.tenant && safeText(access.tenant));
@@ -104,37 +100,36 @@ function openSession() {
   showView();
 }
 
-async function connect() {
-  connecting?.abort();
-  connecting = new AbortController();
-  const { signal } = connecting;
-  try {
-    await loadAccess(signal, openSession);
-  } catch (error) {
-    if (signal.aborted) return;
-    closeSession();
-    fill(trouble, problemBox(error));
-    if (![401, 403].includes(error.status)) setTimeout(() => signal.aborted || connect(), RETRY_MS);
-  }
+function connect() {
+  closeSession();
+  const connected = new AbortController();
+  startLoading(trouble, AbortSignal.any([connected.signal, sessionSignal()]), async (signal) => {
+    await loadAccess(signal);
+    openSession();
+    connected.abort();
+  });
+}
+
+function askForToken({ detail: error }) {
+  closeSession();
+  fill(trouble, problemBox(error, connect));
+  token.open(error);
 }
 
 function start() {
   search.addEventListener("submit", (event) => {
     event.preventDefault();
-    navigate(link(["customer"], { identifier: search.elements.identifier.value.trim() }));
+    navigate(link(["customer"], { identifier: search.elements.identifier.value }));
   });
-  // What the previous token could read must not stay on the screen.
-  document.getElementById("token").addEventListener("click", async () => {
-    if (!(await token.open())) return;
-    closeSession();
-    connect();
-  });
+  document.getElementById("token").addEventListener("click", () => token.open());
+  signOut.addEventListener("click", () => token.store(undefined));
   // The URL hash selects the view, so the skip link cannot be a plain anchor.
   document.querySelector(".skip").addEventListener("click", (event) => {
     event.preventDefault();
     main.focus();
   });
   document.addEventListener("token", connect);
+  document.addEventListener("rejected", askForToken);
   connect();
   setInterval(refreshTimes, 1_000);
 }

@@ -3,6 +3,7 @@
  * HTTP URL, never to `javascript:`.
  */
 
+import { viewSignal } from "./lifetime.js";
 import { link, navigate } from "./router.js";
 
 const LINK = /^(#|https?:\/\/)/;
@@ -94,12 +95,13 @@ export function actions(...children) {
   return h("div", { class: "actions" }, ...children);
 }
 
-/** Opens a modal dialog, and returns it. The dialog leaves the page when it is closed. */
+/** Opens a modal dialog, and returns it. The dialog leaves the page when it is closed, or when the view ends. */
 export function showDialog(title, attributes, ...content) {
   const onclose = () => dialog.remove();
   const dialog = h("dialog", { ...attributes, "aria-label": title, onclose }, h("h2", {}, title), ...content);
   document.body.append(dialog);
   dialog.showModal();
+  viewSignal().addEventListener("abort", () => dialog.close());
   return dialog;
 }
 
@@ -144,9 +146,6 @@ export function timeInput(name, valueMs, minMs) {
   const local = (ms) => ms && new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
   return h("input", { name, type: "datetime-local", step: 1, value: local(valueMs), min: local(minMs) });
 }
-
-/** Returns the timestamp in a `timeInput`, or undefined if it is empty. */
-export const readTime = (input) => (input.value ? Date.parse(input.value) : undefined);
 
 /** Renders a drop-down list. Each option is `[value, text]`. */
 export function select(attributes, options, chosen) {

@@ -95,6 +95,13 @@ export function listTerms(terms) {
 /** Describes an identifier's terms, as a list of lines. */
 export const describeTerms = (terms) => listTerms(terms).map(({ title, text }) => `${title}: ${text}`);
 
+/** Returns the key by which plans and overrides refer to a policy's limit: its name, or else its window. */
+export function toLimitKey({ name, period, windowMs, algorithm }) {
+  if (name || period || !windowMs) return name ?? period ?? algorithm;
+  const [unit, unitMs] = Object.entries(SYNTAX_UNITS_MS).findLast(([, unitMs]) => windowMs % unitMs === 0);
+  return `${windowMs / unitMs}${unit}${unitMs >= UNITS_MS.day && windowMs > unitMs ? "s" : ""}`;
+}
+
 /** Replaces the limits in a node's message with their descriptions. */
 export function rewordLimits(text) {
   return text.replace(SYNTAX, (rule, name) => describeLimit(parseLimit({ rule, name })));

@@ -26,7 +26,6 @@ export function poll(intervalMs, task, until) {
   }
 
   document.addEventListener("visibilitychange", runOnce, { signal: ended.signal });
-  document.addEventListener("token", runOnce, { signal: ended.signal });
   runOnce();
   return { again: runOnce, stop: () => ended.abort() };
 }

@@ -1,20 +1,42 @@
 /** Renders errors with advice, and placeholders for empty or loading content. */
 
-import { actions, button, fill, h } from "./dom.js";
-import { toSentence, escapeText } from "./format.js";
+import { actions, button, h } from "./dom.js";
+import { toSentence, escapeText, utcSecond } from "./format.js";
 import * as token from "./token.js";
 
 const ADVICE = {
-  unreachable: "The node may be shutting down, or the network may be down. The page retries automatically.",
+  unreachable: "The node may be shutting down, or the network may be down.",
   no_leader:
     "Without a leader that reaches a majority of the nodes, nothing can be read or written. The cluster view shows which nodes are unreachable.",
   not_yet_supported: 'Nothing was changed. Run "tallykeep status" to see what the upgrade waits for.',
   signed_out: "Reload the page to sign in again.",
   overloaded: "The node is overloaded. Try again in a moment, or use another node.",
   insufficient_storage: "Too many nodes are low on disk space. Free space on them; writes then resume automatically.",
-  revision_changed: "Another user has changed or created it. The page now shows the current version.",
+  revision_changed: "Cancel this dialog to see the current version.",
   unknown_outcome: "The change may have been applied. Check the current state before you try again.",
 };
+
+/** The page's words for the fields that the node's messages name. */
+const FIELD_NAMES = {
+  alertPercents: "alerts at (%)",
+  alertRemaining: "alerts at (remaining)",
+  anchorDay: "first day",
+  anchorTime: "anchor time",
+  billingPeriod: "billing period",
+  expiresTime: "expiry",
+  "pendingPlan.time": "start of the pending plan",
+  removeCaps: "“Remove” under Terms",
+  removeOverrides: "“Remove” under Terms",
+  timeZone: "time zone",
+  windowMs: "window in milliseconds",
+};
+
+/** Replaces the API's field names and timestamps in a message. Names in quotes are the user's, and are kept. */
+function reword(message) {
+  const toName = (word) => (Object.hasOwn(FIELD_NAMES, word) ? FIELD_NAMES[word] : word);
+  const named = message.replace(/"[^"]*"|“[^”]*”|\w+(\.\w+)?/g, toName);
+  return named.replace(/(?<=in the future, but got )\d+/, (ms) => utcSecond(Number(ms)));
+}
 
 function adviceFor({ status, code }) {
   if (ADVICE[code]) return ADVICE[code];
@@ -40,27 +62,11 @@ export function problemBox(error, onRetry, extra) {
     "div",
     { class: "problem", role: "alert" },
     h("p", {}, title, error.status ? ` (${error.status})` : ""),
-    h("p", {}, h("bdi", {}, toSentence(escapeText(error.detail ?? error.message ?? "")))),
+    h("p", {}, h("bdi", {}, toSentence(escapeText(reword(error.detail ?? error.message ?? ""))))),
     adviceFor(error) && h("p", {}, adviceFor(error)),
     extra,
     actions(remedy, onRetry && button("Try again", onRetry)),
   );
-}
-
-/**
- * Calls `task(signal)`, and returns a function that calls it again. The signal is aborted by the next call, or with
- * `until`. If the task fails, `element` shows the error, with a button to try again.
- */
-export function startLoading(element, until, task) {
-  let latest;
-  function load() {
-    latest?.abort();
-    latest = new AbortController();
-    const signal = AbortSignal.any([latest.signal, until]);
-    task(signal).catch((error) => signal.aborted || fill(element, problemBox(error, load)));
-  }
-  load();
-  return load;
 }
 
 /** Renders a placeholder for missing content. */

@@ -13,7 +13,8 @@ const proofError = (detail) => toError({ title: "Verification failed", detail })
 
 /**
  * Verifies that the log contains this entry. Returns the log's name, size and root, the entry's position, the nodes
- * that signed the checkpoint, whether the entry is redacted, and when it was imported.
+ * that signed the checkpoint, when the entry was imported, and whether it is redacted. `logged` is the entry as the log
+ * has it now, which differs if it was redacted after it was listed.
  * @throws {Error} if the proof is invalid, or if the browser cannot verify it
  */
 export async function verifyEntry(entry, proofPath) {
@@ -30,10 +31,12 @@ export async function verifyEntry(entry, proofPath) {
   const importedMs = /^imported (\d+)$/.exec(after ?? "")?.[1];
   const logged = parseExact(written);
   const isRedacted = payload.slice(0, 16).every((byte) => byte === 0);
-  const differs = JSON.stringify(logged) !== JSON.stringify(entry) || (isRedacted && written !== redactedJson(entry));
+  const differs = isRedacted
+    ? written !== redactedJson({ id, timestamp, details: logged.details })
+    : JSON.stringify(logged) !== JSON.stringify(entry);
   if (differs) throw proofError("The log contains a different text for this entry.");
   const hash = isRedacted
-    ? entry.details.payload
+    ? logged.details.payload
     : toBase64(await sha256(utf8("audit-payload/v1\n"), payload.slice(0, 16), utf8(written)));
   const imported = importedMs ? `imported ${importedMs}\n` : "";
   const leaf = await sha256(Uint8Array.of(0), utf8(`audit-leaf/v1\n${id}\n${timestamp}\n${hash}\n${imported}`));
@@ -53,6 +56,7 @@ export async function verifyEntry(entry, proofPath) {
     root,
     signers,
     isRedacted,
+    logged,
     importedMs: importedMs && Number(importedMs),
   };
 }

@@ -46,7 +46,7 @@ function keepRecording(recording, read, computePoint, signal) {
     }
     document.dispatchEvent(new Event("recorded"));
   };
-  recording.error = undefined;
+  Object.assign(recording, createRecording());
   poll(INTERVAL_MS, update, signal);
 }
 

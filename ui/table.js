@@ -1,6 +1,7 @@
 /** Tables whose rows are updated in place. */
 
 import { fill, h } from "./dom.js";
+import { formatCount } from "./format.js";
 
 /**
  * A table that reuses row elements by key and leaves unchanged cells alone, which preserves the focus. On a phone, a
@@ -61,3 +62,11 @@ export function staticTable(caption, rows, columns) {
   table.update(rows);
   return table.element;
 }
+
+export function numberColumn(title, key = title.toLowerCase()) {
+  return { title, kind: "number", cell: (row) => formatCount(row[key]) };
+}
+
+const CREDIT_TITLES = ["Opening", "Granted", "Returned", "Used", "Expired", "Revoked", "Closing"];
+/** The columns for the movements of credits. */
+export const CREDIT_COLUMNS = CREDIT_TITLES.map((title) => numberColumn(title));

@@ -22,7 +22,8 @@ export function start(signal) {
   const update = async () => {
     const before = { ...watched };
     try {
-      watched.report = await getJson("admin/cluster", { signal, timeoutMs: 5_000 });
+      const report = await getJson("admin/cluster", { signal, timeoutMs: 5_000 });
+      watched.report = { ...report, leader: isLeading(report) ? report.leader : null };
       watched.atMs = Date.now();
       watched.error = undefined;
     } catch (error) {
@@ -34,8 +35,15 @@ export function start(signal) {
     if (changes.length > 0) announce(changes.map(({ text }) => text).join(". "));
     document.dispatchEvent(new Event("watched"));
   };
-  watched.error = undefined;
+  Object.assign(watched, { report: undefined, atMs: undefined, error: undefined, changes: [] });
   poll(INTERVAL_MS, update, signal);
+}
+
+/** A node that cannot win an election keeps reporting its last leader, even if that is dead or has lost its majority. */
+function isLeading({ leader, nodes }) {
+  const voters = nodes.filter(({ voter }) => voter);
+  const hasMajority = voters.filter(({ role }) => role !== "unreachable").length > voters.length / 2;
+  return hasMajority && nodes.some(({ id, role }) => id === leader && role === "leader");
 }
 
 function describeError({ status }) {

@@ -3,6 +3,7 @@
 import { access, getText } from "../api.js";
 import { actions, button, download, factList, fill, h, showDialog } from "../dom.js";
 import { NONE, formatCount, safeText, timeTag, escapeText, utcTime } from "../format.js";
+import { reload } from "../load.js";
 import { problemBox } from "../problem.js";
 import { verifyEntry } from "../proof.js";
 import { link } from "../router.js";
@@ -22,8 +23,8 @@ const TEXT_PART = /.{1,2000}(?:\n|$)|.{1,2000}/gsu;
 /** An entry's link also lists the entries that are this close to it. */
 const CONTEXT_MS = 60_000;
 
-/** Shows an entry of `log` in a dialog, until `signal` is aborted. `query` contains the values of the search form. */
-export function showEntry(entry, log, query, signal) {
+/** Shows an entry of `log` in a dialog, with its proof if it is `verified`. `query` has the search form's values. */
+export function showEntry(entry, log, query, verified) {
   const { id, timestamp } = entry;
   const more = Object.fromEntries(Object.entries(entry).filter(([name]) => !STANDARD_FIELDS.includes(name)));
   const status = h("span", { role: "status", class: "muted" });
@@ -40,7 +41,7 @@ export function showEntry(entry, log, query, signal) {
       status.textContent = "The browser denied clipboard access. Select the text instead.";
     }
   };
-  const proof = h("div", { role: "status" });
+  const proof = h("div", { role: "status" }, verified && renderProof(verified));
   const withProofPath = (task) => async () => {
     try {
       await task(await logPath(log, "proof", { id, timestamp }));
@@ -48,7 +49,14 @@ export function showEntry(entry, log, query, signal) {
       fill(proof, problemBox(error));
     }
   };
-  const verify = withProofPath(async (path) => fill(proof, renderProof(await verifyEntry(entry, path))));
+  const verify = withProofPath(async (path) => {
+    const result = await verifyEntry(entry, path);
+    if (JSON.stringify(result.logged) === JSON.stringify(entry)) return fill(proof, renderProof(result));
+    // The entry was redacted after it was listed, so its text must leave the dialog and the list.
+    if (dialog.open) showEntry(result.logged, log, query, result);
+    dialog.close();
+    reload();
+  });
   const saveReceipt = withProofPath(async (path) => download(new Blob([await getText(path)]), `${id}.tlog-proof`));
   // Of the restricted tokens, only a tenant's may read the nodes' keys.
   const canVerify = !access.isAuditOnly || access.tenant;
@@ -73,7 +81,6 @@ export function showEntry(entry, log, query, signal) {
     Object.keys(entry.details ?? {}).length > 0 && [h("h3", {}, "Details"), jsonBlock(entry.details, "Details")],
     Object.keys(more).length > 0 && [h("h3", {}, "Other fields"), jsonBlock(more, "Other fields")],
   );
-  signal.addEventListener("abort", () => dialog.close());
 }
 
 /** Renders the result of a successful verification. */

@@ -3,6 +3,7 @@
 import { access, encodePath, listBindings, withQuery } from "../api.js";
 import { button, field, h, searchForm, select, textInput } from "../dom.js";
 import { formatDuration } from "../format.js";
+import { parsePeriod } from "../input.js";
 import { bindingSelect } from "../list.js";
 import { link } from "../router.js";
 
@@ -11,8 +12,6 @@ export const USAGE_LOG = "tallykeep.usage";
 const LOGS = Object.entries({ "": "Default audit log", [ADMIN_LOG]: "Admin audit log", [USAGE_LOG]: "Usage log" });
 const ORDERS = Object.entries({ "": "Newest first", asc: "Oldest first" });
 const CASES = Object.entries({ "": "Match case", ignore: "Ignore case" });
-/** A date, optionally with a time. The groups are the date, the time and the time zone. */
-const DATE_TIME = /^(\d{4}-\d\d-\d\d)(?:[T ]([\d:.]+)(Z|[+-][\d:]+)?)?$/;
 const RANGE_DEFAULT_MS = 86_400_000;
 const RANGES = [
   ["900000", "Last 15 minutes"],
@@ -133,14 +132,12 @@ export function columnLink(query, path, isShown) {
 }
 
 /**
- * Parses a date or a time as UTC, like the times in the list. A link then selects the same entries for every user.
- * Returns NaN for any other text.
+ * Parses the list in the box `name`. A customer's id can contain commas and spaces, so without quotes, the whole text is
+ * an id too, and a single id is not trimmed.
  */
-function parseUtc(text) {
-  const [, date, time = "00:00", zone = "Z"] = DATE_TIME.exec(text.trim()) ?? [];
-  // `Date.parse` would accept February 30.
-  const isDate = new Date(date).toJSON()?.startsWith(date);
-  return isDate ? Date.parse(`${date}T${time}${zone}`) : Number.NaN;
+function parseValues(name, text = "") {
+  if (!/userId|tenant/.test(name) || text === "" || text.includes('"')) return parseList(text);
+  return text.includes(",") ? [...parseList(text), text] : [text];
 }
 
 /** Converts the form's values to the filters of `/query`. */
@@ -148,19 +145,23 @@ export function toFilter({ range = RANGE_DEFAULT_MS, from, to, text, case: textC
   const filter = { contains: text, details: details && parseDetails(details) };
   if (text && textCase === "ignore") filter.ignoreCase = true;
   for (const [name] of [...FIELDS, ...PREFIXES]) {
-    const values = parseList(lists[name]);
+    const values = parseValues(name, lists[name]);
     if (values.length > 0) filter[name] = values;
   }
   for (const [name] of FIELDS) {
-    const values = parseList(lists[`exclude.${name}`]);
+    const values = parseValues(name, lists[`exclude.${name}`]);
     if (values.length > 0) filter.exclude = { ...filter.exclude, [name]: values };
   }
   if (lists["exclude.details"]) filter.exclude = { ...filter.exclude, details: parseDetails(lists["exclude.details"]) };
-  if (Number(range) > 0) filter.startTime = Date.now() - Number(range);
-  if (from) filter.startTime = parseUtc(from);
-  // The range includes the whole last second, or the whole last day if only a date is given.
-  if (to) filter.endTime = parseUtc(to) + (to.includes(":") ? 999 : 86_399_999);
-  return filter;
+  if (Number(range) > 0) return { ...filter, startTime: Math.max(0, Date.now() - Number(range)) };
+  return { ...filter, ...parsePeriod(from, to) };
+}
+
+/** Converts the filters of `/query` to the parameters of `/export`. */
+export function toExportParameters({ details, exclude, ...filter }) {
+  const excluded = Object.entries(exclude ? toExportParameters(exclude) : {});
+  const exclusions = Object.fromEntries(excluded.map(([name, values]) => [`exclude.${name}`, values]));
+  return { ...filter, details: JSON.stringify(details), ...exclusions };
 }
 
 function logSelect(chosen, signal) {
@@ -190,20 +191,10 @@ function foldFilters(fields) {
   return [toggle, h("div", { class: "rare" }, fields, note)];
 }
 
-/** Renders an input for a date with an optional time. The browser's own input would insist on the time. */
-function utcInput(name, value) {
-  const input = textInput(name, value, { placeholder: "YYYY-MM-DD [hh:mm]", oninput: validate });
-  function validate() {
-    const isValid = input.value === "" || !Number.isNaN(parseUtc(input.value));
-    input.setCustomValidity(isValid ? "" : "Enter a date such as 2026-01-15, or a time such as 2026-01-15 09:30.");
-  }
-  validate();
-  return input;
-}
-
 /** Renders the form for the URL parameters `query`. */
 export function filterForm(query, signal) {
-  const [from, to] = ["from", "to"].map((name) => utcInput(name, query[name]));
+  // The browser's own input would insist on a time.
+  const [from, to] = ["from", "to"].map((name) => textInput(name, query[name], { placeholder: "YYYY-MM-DD [hh:mm]" }));
   const chosen = query.from || query.to ? "custom" : (query.range ?? "");
   const isOther = Number(chosen) > 0 && !RANGES.some(([value]) => value === chosen);
   const ranges = isOther ? [...RANGES, [chosen, `Last ${formatDuration(Number(chosen))}`]] : RANGES;

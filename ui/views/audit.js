@@ -2,7 +2,7 @@
 
 import { access, getExactJson, nextPage, readPages } from "../api.js";
 import { actions, announce, banner, button, fill, h, readForm } from "../dom.js";
-import { exportButton } from "./audit-export.js";
+import { downloadButton } from "../download.js";
 import { createPreview, findValues } from "./audit-fields.js";
 import {
   FIELDS,
@@ -14,6 +14,7 @@ import {
   restrictQuery,
   suggestField,
   timeLink,
+  toExportParameters,
   toFilter,
   valueLink,
 } from "./audit-filter.js";
@@ -21,6 +22,7 @@ import { showHistogram } from "./audit-histogram.js";
 import { showEntry } from "./audit-entry.js";
 import { escapeText, exactTimeTag, formatCount, safeText } from "../format.js";
 import { describeGap, gapNotice } from "../list.js";
+import { startLoading } from "../load.js";
 import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { link, navigate } from "../router.js";
@@ -115,7 +117,7 @@ function listColumns(paths, shown, preview) {
 
 export function mount(container, route, viewSignal) {
   const { entry: linkedId, at: linkedTime, follow: shouldFollow } = route.query;
-  const form = filterForm(restrictQuery(route.query), viewSignal);
+  const form = filterForm(restrictQuery(history.state?.query ?? route.query), viewSignal);
   /** The filters of the listed entries. They are read from the form, so that no filter can apply unseen. */
   const query = readForm(form);
   /** The filters that the form shows now. All links and buttons act on these, whether or not they were submitted. */
@@ -124,17 +126,14 @@ export function mount(container, route, viewSignal) {
   const { binding: log, order } = query;
   let entries = [];
   let cursor;
-  /** Whether entries are missing between the list and `cursor`, because more arrived than the page keeps. */
-  let hasGap = false;
   /** Whether the search reaches into a period whose entries have left the cluster. */
   let isIncomplete = false;
   /** Whether the list shows the result of a search, rather than its progress or its error. */
   let isLoaded = false;
   let activeQuery;
   let following;
-  // Only one search runs at a time: a response that arrives after the next search has started is dropped.
-  let search = new AbortController();
-  viewSignal.addEventListener("abort", () => search.abort());
+  /** Is aborted by the next search. */
+  let searchSignal;
 
   let preview;
   const columns = listColumns(
@@ -146,28 +145,36 @@ export function mount(container, route, viewSignal) {
   table.element.addEventListener("click", (event) => {
     const entry = entries[event.target.closest("tbody tr")?.sectionRowIndex];
     // Selecting text is not a click.
-    if (entry && !event.target.closest("a") && !String(getSelection())) showEntry(entry, log, shown, viewSignal);
+    if (entry && !event.target.closest("a") && !String(getSelection())) showEntry(entry, log, shown);
   });
 
   const outcome = h("div", { class: "status", role: "status" });
   const followError = h("div", { class: "status" });
-  const liveQuery = (values) => ({ ...toFilter(values), order: values.order });
-  const liveExport = exportButton("Export CSV", form, liveQuery, outcome);
-  const archiveQuery = (values) => ({ startTime: 0, endTime: Date.now(), ...toFilter(values), archive: true });
+  const exportButton = (label, toQuery) =>
+    downloadButton(label, outcome, async () => {
+      const values = readForm(form);
+      const path = await logPath(values.binding, "export", { ...toExportParameters(toQuery(values)), format: "csv" });
+      return { path, name: `audit-${new Date().toISOString().slice(0, 19).replaceAll(":", "")}` };
+    });
+  const liveExport = exportButton("Export CSV", (values) => ({ ...toFilter(values), order: values.order }));
+  function toArchiveQuery(values) {
+    const { startTime = 0, endTime = Date.now(), ...filter } = toFilter(values);
+    return { ...filter, startTime, endTime, archive: true };
+  }
   const archiveOffer = access.tenant
     ? "Ask your provider for an export."
-    : exportButton("Export with the archive", form, archiveQuery, outcome);
+    : exportButton("Export with the archive", toArchiveQuery);
   const notice = h("div", { class: "notice", role: "status" });
   const follow = button("Follow", () => (following ? stopFollowing() : startFollowing()));
   follow.setAttribute("aria-pressed", "false");
   follow.disabled = order === "asc";
   const status = h("p", { class: "muted", role: "status" });
   const results = h("div", { class: "scrolling" });
-  const more = button("Load more", () => load(true));
+  const more = button("Load more", loadMore);
+  const moreError = h("div", {});
   const histogram = h("div", {});
   const toolbar = h("div", { class: "toolbar tools" }, follow, liveExport, status);
-  fill(container, form, toolbar, notice, outcome, followError, histogram, results, actions(more));
-  more.hidden = true;
+  fill(container, form, toolbar, notice, outcome, followError, histogram, results, moreError, actions(more));
   form.addEventListener("input", () => {
     shown = readForm(form);
     follow.disabled = !following && shown.order === "asc";
@@ -176,54 +183,61 @@ export function mount(container, route, viewSignal) {
 
   const fetchPage = async (body, signal) => getExactJson(await logPath(log, "query"), { method: "POST", body, signal });
 
-  function drawHistogram() {
-    const selectTime = (startTime, endTime) => navigate(timeLink(shown, startTime, endTime));
-    showHistogram(histogram, log, activeQuery, selectTime, search.signal);
-  }
-
   async function showLinkedEntry() {
     const filter = { startTime: Number(linkedTime), endTime: Number(linkedTime), contains: linkedId };
     try {
       const read = (cursor) => fetchPage({ ...filter, cursor }, viewSignal);
       const found = await readPages("entries", undefined, read, Infinity);
       const entry = found.entries.find(({ id }) => id === linkedId);
-      if (entry) showEntry(entry, log, shown, viewSignal);
+      if (entry) showEntry(entry, log, shown);
       else fill(outcome, banner("warn", "The linked entry was not found."));
     } catch (error) {
       if (!viewSignal.aborted) fill(outcome, problemBox(error));
     }
   }
 
-  async function load(isMore = false) {
-    if (!isMore) {
-      search.abort();
-      search = new AbortController();
-      activeQuery = toFilter(query);
-      entries = [];
-      hasGap = false;
-      isLoaded = false;
-      more.hidden = true;
-      fill(results, loadingBox());
-      drawHistogram();
-    }
-    const { signal } = search;
+  /**
+   * Puts the times of a range such as "Last hour" into the URL, so that a shared link shows the same entries. This tab
+   * remembers the range in its history, and so applies it anew after a reload.
+   */
+  function pinRange() {
+    if (query.range === "custom" || activeQuery.startTime === undefined) return;
+    const [from, to] = [activeQuery.startTime, Date.now()].map((ms) => new Date(ms).toISOString());
+    history.replaceState({ query }, "", link(["audit"], { ...query, range: "custom", from, to }));
+  }
+
+  async function search(signal) {
+    searchSignal = signal;
+    entries = [];
+    isLoaded = false;
+    more.hidden = true;
+    for (const element of [status, notice, histogram, moreError]) fill(element);
+    // During an outage, the error stays until a search succeeds.
+    if (!results.querySelector(".problem")) fill(results, loadingBox());
+    activeQuery = toFilter(query);
+    if (!shouldFollow) pinRange();
+    await loadPage(undefined, signal);
+    const selectTime = (startTime, endTime) => navigate(timeLink(shown, startTime, endTime));
+    startLoading(histogram, signal, (signal) => showHistogram(histogram, log, activeQuery, selectTime, signal));
+  }
+
+  function loadMore() {
+    const from = cursor;
     more.disabled = true;
-    try {
-      const found = await nextPage("entries", isMore ? cursor : undefined, (cursor) =>
-        fetchPage({ ...activeQuery, order, limit: PAGE_ENTRIES, cursor }, signal),
-      );
-      entries = isMore ? [...entries, ...found.entries] : found.entries;
-      cursor = found.cursor;
-      isLoaded = true;
-      isIncomplete = describeGap(found) !== "";
-      notice.replaceChildren(gapNotice(found, archiveOffer) || "");
-      render();
-    } catch (error) {
-      const retry = () => load();
-      if (!signal.aborted) fill(results, problemBox(error, retry));
-    } finally {
-      more.disabled = false;
-    }
+    startLoading(moreError, searchSignal, (signal) => loadPage(from, signal));
+  }
+
+  async function loadPage(from, signal) {
+    const read = (cursor) => fetchPage({ ...activeQuery, order, limit: PAGE_ENTRIES, cursor }, signal);
+    const found = await nextPage("entries", from, read);
+    entries = [...entries, ...found.entries];
+    cursor = found.cursor;
+    isLoaded = true;
+    isIncomplete = describeGap(found) !== "";
+    notice.replaceChildren(gapNotice(found, archiveOffer) || "");
+    more.disabled = false;
+    fill(moreError);
+    render();
   }
 
   function render() {
@@ -249,27 +263,26 @@ export function mount(container, route, viewSignal) {
     fill(follow, "Following");
     // The histogram would become stale, and recounting for each new entry is too expensive.
     histogram.hidden = true;
-    const { endTime: _end, ...filter } = toFilter(query);
     const fetchNew = async (pollSignal) => {
-      const signal = AbortSignal.any([pollSignal, search.signal]);
-      const startTime = entries[0]?.timestamp ?? filter.startTime;
+      if (!isLoaded) return;
+      const signal = AbortSignal.any([pollSignal, searchSignal]);
+      const startTime = entries[0]?.timestamp ?? activeQuery.startTime;
       try {
-        const found = await fetchPage({ ...filter, startTime, limit: FOLLOWED_MAX }, signal);
+        const found = await fetchPage({ ...activeQuery, startTime, limit: FOLLOWED_MAX }, signal);
         const seen = new Set(entries.map(toKey));
         const fresh = found.entries.filter((entry) => !seen.has(toKey(entry)));
         if (fresh.length > 0) announce(`${fresh.length} new ${fresh.length === 1 ? "entry" : "entries"}`);
-        const all = [...fresh, ...entries];
-        hasGap ||= found.cursor !== undefined || all.length > FOLLOWED_MAX;
-        entries = all.slice(0, FOLLOWED_MAX);
+        entries = [...fresh, ...entries].slice(0, FOLLOWED_MAX);
         render();
-        fill(followError);
+        const hasEnded = activeQuery.endTime < Date.now();
+        fill(followError, hasEnded && banner("warn", "This range has ended.", "Clear To, to see new entries."));
       } catch (error) {
         // Keep the entries that are already shown.
         if (!signal.aborted) fill(followError, problemBox(error));
       }
     };
     following = poll(FOLLOW_MS, fetchNew, viewSignal);
-    render();
+    if (isLoaded) render();
   }
 
   function stopFollowing() {
@@ -279,14 +292,11 @@ export function mount(container, route, viewSignal) {
     follow.setAttribute("aria-pressed", "false");
     fill(follow, "Follow");
     histogram.hidden = false;
-    if (hasGap) return load();
-    render();
-    drawHistogram();
+    // The list may have dropped entries that its cursor has already passed.
+    load();
   }
 
-  // A link can contain a date that the form would not have submitted.
-  if (form.elements.from.checkValidity() && form.elements.to.checkValidity()) load();
-  else fill(results, emptyBox("From or To is not a valid date."));
+  const load = startLoading(results, viewSignal, search);
   if (shouldFollow && !follow.disabled) startFollowing();
   if (linkedId) showLinkedEntry();
 }

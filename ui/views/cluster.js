@@ -36,7 +36,7 @@ export function mount(container, _route, signal) {
     container.classList.toggle("stale", error !== undefined);
     const cards = report.nodes.map((node) => nodeCard(node, report));
     patch(status, [
-      h("dl", { class: "tiles" }, summaryTiles(report, recorded.latest)),
+      h("dl", { class: "tiles" }, summaryTiles(report, recorded.error ? undefined : recorded.latest, error)),
       section("nodes", "Nodes", h("ul", { class: "nodes" }, cards)),
       changes.length > 0 && changesTable(changes),
       certificatesTable(report.certificates),
@@ -44,14 +44,15 @@ export function mount(container, _route, signal) {
   }, signal);
 }
 
-function summaryTiles({ id, leader, term, nodes }, metrics) {
+function summaryTiles({ id, leader, term, nodes }, metrics, error) {
   // Standbys are counted separately, because the cluster serves without them.
   const standbys = nodes.filter((node) => node.standby);
   const others = nodes.filter((node) => !node.standby);
   const [build] = metrics?.findSamples("tallykeep_build_info") ?? [];
   const own = `On node ${id}`;
+  const name = leader === null ? "None" : `Node ${leader}`;
   return [
-    tile("Leader", leader === null ? "None" : `Node ${leader}`, `Term ${term}`, leader === null && "bad"),
+    tile("Leader", error ? "Unknown" : name, `Term ${term}`, leader === null && "bad"),
     tile("Reachable nodes", formatReachable(others), standbys.length > 0 && `Standbys: ${formatReachable(standbys)}`),
     tile("Free disk space", formatBytes(metrics?.sum("tallykeep_disk_free_bytes")), own),
     tile("Memory in use", formatBytes(metrics?.sum("process_resident_memory_bytes")), own),

@@ -2,13 +2,23 @@
 
 import { Chart } from "../chart.js";
 import { actions, banner, button, factList, h } from "../dom.js";
-import { NONE, utcSecond, formatCount, dateLabel, safeText, usageBar, timeTag, escapeText } from "../format.js";
+import {
+  NONE,
+  utcSecond,
+  formatCount,
+  dateLabel,
+  safeText,
+  usageBar,
+  timeTag,
+  escapeText,
+  toSentence,
+} from "../format.js";
 import { describeOptions, describeRate, listTerms, parseLimit } from "../limits.js";
 import { link } from "../router.js";
-import { staticTable } from "../table.js";
+import { CREDIT_COLUMNS, numberColumn, staticTable } from "../table.js";
 import { denialsTable, describeCredits, describeDenial } from "./customer-history.js";
-import { confirmGrant, confirmRefund, confirmReset, confirmRevoke } from "./limiter-change.js";
-import { confirmBlock, removeTerm, setTerm } from "./policy-change.js";
+import { confirmGrant, confirmRefund, confirmReset, confirmRevoke, listRefundChoices } from "./limiter-change.js";
+import { confirmBlock, confirmUnblock, removeTerm, setTerm } from "./policy-change.js";
 
 const CHART_DAYS = 31;
 const DAY_MS = 86_400_000;
@@ -27,52 +37,47 @@ const isDenying = (count) => count.remaining === 0 && isEnforced(count);
 const isPrepaid = (count) => count.balance !== undefined && parseLimit(count).requests === 0;
 const quoteLimit = (count) => `“${escapeText(describeRate(parseLimit(count)))}”`;
 
-function numberColumn(title, key = title.toLowerCase()) {
-  return { title, kind: "number", cell: (row) => formatCount(row[key]) };
-}
-
 export function isDenied({ rule, limiter }) {
   return Boolean(rule.block) || limiter.limits.some(isDenying);
 }
 
-/**
- * Renders the card. `status` shows the result of a change, `done` is called after a change, and `signal` destroys the
- * charts.
- */
-export function customerCard(found, status, done, signal) {
+/** Renders the card. `signal` destroys its charts. */
+export function customerCard(found, signal) {
   const { rule, policy, limiter, periods, credits, denials } = found;
   const { binding, type, identifier } = rule;
   const terms = listTerms(rule);
   const unmetered = limiter.limits.filter((count) => !parseLimit(count).metered);
-  const isCounted = (counts) => counts.some(({ count }) => count > 0);
-  // A bill can outlast its limit, and then has no count.
-  const billed = periods.filter(({ status, total }) => status === "open" && total > 0).map(({ limit }) => limit);
+  const refundable = listRefundChoices(found);
   const grantable = rule.limits?.filter(({ metered, period }) => metered && period) ?? [];
+  const isUsable = ({ limit }) => grantable.some(({ name }) => name === limit);
   const names = [...new Set(periods.map(({ limit }) => limit))];
   const periodsOf = (name) => periods.filter(({ limit }) => limit === name);
   const title = safeText(type ?? limiter.name ?? limiter.id, 512);
   const pill = h("span", { class: "pill" }, policy ? safeText(rule.plan ?? "Policy") : "No policy");
   const heading = policy ? h("a", { href: link(["policies", binding, type]) }, title) : title;
-  const refund = () => confirmRefund(limiter, identifier, billed, status, done);
-  const reset = () => confirmReset({ ...limiter, limits: unmetered }, identifier, status, done);
+  const refund = () => confirmRefund(limiter, identifier, refundable);
+  const reset = () => confirmReset({ ...limiter, limits: unmetered }, identifier);
   return h(
     "section",
     { class: "card" },
     h("h2", {}, heading, pill, h("code", { class: "note" }, binding)),
     actions(
-      policy && button("Set a term…", () => setTerm(found, status, done)),
-      !policy && type && button("Block…", () => confirmBlock(rule, status, done), "danger"),
-      grantable.length > 0 && button("Grant credits…", () => confirmGrant(rule, grantable, status, done)),
-      (isCounted(limiter.limits) || billed.length > 0) && button("Refund…", refund),
-      isCounted(unmetered) && button("Reset…", reset, "danger"),
+      policy && button("Set a term…", () => setTerm(found)),
+      rule.block && button("Unblock…", () => confirmUnblock(rule)),
+      !rule.block && type && button("Block…", () => confirmBlock(rule), "danger"),
+      grantable.length > 0 && button("Grant credits…", () => confirmGrant(rule, grantable)),
+      refundable.length > 0 && button("Refund…", refund),
+      unmetered.some(({ count }) => count > 0) && button("Reset…", reset, "danger"),
     ),
     decisionBanner(found),
+    !credits.every(isUsable) &&
+      banner("warn", "Unusable credits.", "No policy has their metered limit. They are kept in case it returns."),
     limiter.limits.length > 0 && countsTable(limiter.limits, Boolean(rule.block)),
-    periods.filter(({ status, credits }) => status === "open" && credits).map(creditsLine),
+    periods.filter(({ status, credits }) => status === "open" && credits).map((one) => creditsLine(one, isUsable(one))),
     denials.length > 0 && denialsTable(denials, limiter.limits),
-    terms.length > 0 && termsTable(terms, (term) => removeTerm(rule, term, status, done)),
+    terms.length > 0 && termsTable(terms, (term) => removeTerm(rule, term)),
     names.map((name) => daysChart(name, periodsOf(name), signal)),
-    credits.length > 0 && creditsTable(credits, (grant) => confirmRevoke(rule, grant, status, done)),
+    credits.length > 0 && creditsTable(credits, (grant) => confirmRevoke(rule, grant)),
     names.map((name) => periodsTable(name, periodsOf(name))),
   );
 }
@@ -81,19 +86,26 @@ export function customerCard(found, status, done, signal) {
 function decisionBanner(found) {
   const { rule, limiter, denials } = found;
   const end = rule.block?.expiresTime ? [" The block ends ", timeTag(rule.block.expiresTime), "."] : [];
-  if (rule.block) return banner("bad", "Denied.", "This customer is blocked.", end);
+  const warning = rule.warning && ` ${toSentence(escapeText(rule.warning))}`;
+  if (rule.block) return banner(warning ? "warn" : "bad", "Denied.", "This customer is blocked.", end, warning);
   const explain = (counts) => counts.flatMap((count) => explainDenial(count, found.credits));
   if (isDenied(found)) return banner("bad", "Denied.", explain(limiter.limits.filter(isDenying)));
   const full = limiter.limits.filter((count) => remainder(count) === 0);
   const own = full.filter(isEnforced);
   if (own.length > 0) return banner("warn", "Denied if a check specifies this limit.", explain(own));
-  const recent = denials.filter(({ lastTime }) => limiter.now - lastTime < DENIAL_WARNING_MS);
+  // A denial no longer counts once its block has ended, or its cost fits.
+  const wouldRecur = ({ reason, limit, cost }) =>
+    reason !== "blocked" && limiter.limits.some((one) => (one.name === limit || !limit) && remainder(one) < cost);
+  const recent = denials.filter((one) => limiter.now - one.lastTime < DENIAL_WARNING_MS && wouldRecur(one));
   const denial = recent.find(({ wouldDeny }) => !wouldDeny);
   if (denial) {
     const reason = describeDenial(denial, limiter.limits);
     return banner("warn", "Recently denied.", "Last request, ", timeTag(denial.lastTime), ": ", reason);
   }
   if (full.length > 0 || recent.length > 0) return banner("warn", "Allowed because a limit is soft.", explain(full));
+  if (!found.policy && limiter.limits.length === 0) {
+    return banner("neutral", "No limits apply.", "Without a policy, a check fails unless it specifies its own limits.");
+  }
   // The next cost is unknown, so an identifier is never green.
   const condition = "A check or reservation is denied if it costs more than what remains of a hard or capped limit.";
   return banner("neutral", "Within all limits.", condition);
@@ -145,9 +157,10 @@ function countsTable(counts, isBlocked) {
 }
 
 /** Renders where the credits of an open period have gone. */
-function creditsLine({ limit, credits }) {
+function creditsLine({ limit, credits }, isUsable) {
   const title = h("strong", {}, `Credits for “${escapeText(limit)}” in this period: `);
-  return h("p", {}, title, `${describeCredits(credits)}. ${formatCount(credits.closing)} are left.`);
+  const rest = `${formatCount(credits.closing)} ${isUsable ? "are left" : "cannot be used"}`;
+  return h("p", {}, title, `${describeCredits(credits)}. ${rest}.`);
 }
 
 function termsTable(terms, remove) {
@@ -206,10 +219,7 @@ function periodsTable(name, periods) {
     { title: "By day", cell: (row) => h("details", {}, h("summary", {}, `Days in ${row.timeZone}`), dayList(row)) },
   ]);
   const balances = periods.filter(({ credits }) => credits).map((period) => ({ ...period, ...period.credits }));
-  const credits = staticTable("Credits by period", balances, [
-    ...dates,
-    ...["Opening", "Granted", "Returned", "Used", "Expired", "Revoked", "Closing"].map((title) => numberColumn(title)),
-  ]);
+  const credits = staticTable("Credits by period", balances, [...dates, ...CREDIT_COLUMNS]);
   const warning = periods.some(({ incomplete }) => incomplete) && h("strong", {}, " (incomplete after a restore)");
   const summary = h("summary", {}, "Billing periods for ", safeText(name), warning);
   return h("details", {}, summary, usage, balances.length > 0 && credits);

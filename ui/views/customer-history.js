@@ -10,7 +10,7 @@ import { USAGE_LOG, fieldLink, logPath } from "./audit-filter.js";
 import { describeReserved } from "./customer-reservations.js";
 
 const REASONS = {
-  blocked: "The customer is blocked",
+  blocked: "The customer was blocked",
   insufficient_credits: "Insufficient allowance and credits",
   rate_limited: "Rate limit reached",
   open_reservations: "Open reservations hold the rest",

@@ -1,6 +1,6 @@
 /** The open reservations of a customer, which support can release. */
 
-import { encodePath, getJson, request, withQuery } from "../api.js";
+import { encodePath, getJson, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
 import { button, h } from "../dom.js";
 import { NONE, escapeText, formatCount, safeText, timeTag } from "../format.js";
@@ -12,8 +12,8 @@ export function describeReserved(reserved) {
   return costs.join(", ") || "nothing";
 }
 
-/** Renders the list for one binding. `status` shows the result of a release, and `done` is called afterwards. */
-export function reservationList(binding, identifier, status, done, signal) {
+/** Renders the list for one binding. */
+export function reservationList(binding, identifier, signal) {
   const expiry = ({ expiresTime, onExpiry }) => [timeTag(expiresTime), onExpiry === "charge" && ", and is then billed"];
   return pagedList({
     signal,
@@ -30,14 +30,14 @@ export function reservationList(binding, identifier, status, done, signal) {
       { title: "Expires", cell: expiry },
       {
         title: "Actions",
-        cell: (row) => button("Release…", () => confirmRelease(binding, row, status, done), "danger"),
+        cell: (row) => button("Release…", () => confirmRelease(binding, row), "danger"),
       },
     ],
   });
 }
 
-function confirmRelease(binding, { reservation, reserved }, status, done) {
-  confirmChange("Release this reservation?", "Release", status, done, {
+function confirmRelease(binding, { reservation, reserved }) {
+  confirmChange("Release this reservation?", "Release", reservation, {
     isDanger: true,
     intro: [
       subject(reservation),
@@ -45,8 +45,8 @@ function confirmRelease(binding, { reservation, reserved }, status, done) {
       h("strong", {}, "If its job is still running, that job will be free."),
       " A job that is still queued will not start. This requires the scope billing.",
     ],
-    async apply() {
-      await request(withQuery(encodePath("reservations", reservation), { binding }), { method: "DELETE" });
+    async apply(send) {
+      await send("DELETE", withQuery(encodePath("reservations", reservation), { binding }));
       return `The reservation ${reservation} was released.`;
     },
   });

@@ -4,7 +4,8 @@ import { encodePath, getJson, listBindings, readPages, withQuery } from "../api.
 import { banner, field, fill, h, searchForm, textInput } from "../dom.js";
 import { safeLines, safeText } from "../format.js";
 import { describeLimits, listTerms } from "../limits.js";
-import { emptyBox, loadingBox, startLoading } from "../problem.js";
+import { reload, schedule, startLoading } from "../load.js";
+import { emptyBox, loadingBox } from "../problem.js";
 import { link } from "../router.js";
 import { staticTable } from "../table.js";
 import { customerCard, isDenied } from "./customer-card.js";
@@ -25,7 +26,6 @@ export function customerLink({ identifier, type, binding, name, id }) {
 export function mount(container, { query }, viewSignal) {
   const { identifier, type } = query;
   if (!identifier) return fill(container, emptyBox("Search for the identifier that the customer's checks contain."));
-  const status = h("div", { role: "status", class: "result", tabindex: "-1" });
   const results = h("div", { class: "stack" }, loadingBox());
   const entries = (filter, text) =>
     h("a", { href: link(["audit"], { [filter]: JSON.stringify(identifier), range: "all" }) }, text);
@@ -37,25 +37,22 @@ export function mount(container, { query }, viewSignal) {
     " or ",
     entries("tenant", "tenant"),
   );
-  fill(container, audit, status, results);
-
-  function onChanged() {
-    // The button that had the focus is about to be replaced. A dialog that asks for confirmation keeps it.
-    status.focus();
-    load();
-  }
+  fill(container, audit, results);
 
   const isUsed = ({ rule, limiter, periods, credits, denials }) =>
     listTerms(rule).length > 0 ||
     limiter.limits.some(({ count }) => count > 0) ||
     periods.length + credits.length + denials.length > 0;
 
-  const load = startLoading(results, viewSignal, async (signal) => {
-    const [bindings, { denials, unreachableNodes }] = await Promise.all([
+  startLoading(results, viewSignal, async (signal) => {
+    const [bindings, { denials, unreachableNodes }, types] = await Promise.all([
       listBindings("RateLimiter", signal),
       getJson(withQuery("admin/denials", { identifier }), { signal }),
+      getJson("admin/policies", { signal }),
     ]);
-    const searches = await Promise.all(bindings.map((binding) => searchBinding(binding, query, denials, signal)));
+    const searches = await Promise.all(
+      bindings.map((binding) => searchBinding(binding, query, types, denials, signal)),
+    );
     const found = searches.flatMap(({ found }) => found);
     // The requested type is shown even if it is unused, so that terms can be set: in the bindings that know it, or else
     // in the first.
@@ -66,15 +63,25 @@ export function mount(container, { query }, viewSignal) {
     const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
     const unused = found.filter((one) => !isShown(one) && one.policy);
     const usedBindings = [...new Set(shown.map(({ rule }) => rule.binding))];
+    for (const { rule, limiter } of shown) {
+      if (rule.block?.expiresTime) schedule(rule.block.expiresTime - limiter.now, signal, reload);
+    }
+    const trimmed = identifier.trim();
+    const hint = trimmed !== identifier && [
+      "It has spaces around it. Did you mean ",
+      customerLink({ identifier: trimmed }),
+      "?",
+    ];
     // Cards that look unchanged must be replaced too, because their buttons hold the data that was loaded.
     results.replaceChildren();
     fill(
       results,
       unreachableNodes.length > 0 &&
         banner("warn", "Denials may be missing.", `These nodes did not respond: ${unreachableNodes.join(", ")}.`),
-      shown.map((one) => customerCard(one, status, onChanged, signal)),
-      usedBindings.map((binding) => reservationList(binding, identifier, status, onChanged, signal)),
-      shown.length === 0 && emptyBox("No usage was found. The identifier must match exactly, including its case."),
+      shown.map((one) => customerCard(one, signal)),
+      usedBindings.map((binding) => reservationList(binding, identifier, signal)),
+      shown.length === 0 &&
+        emptyBox("No usage was found. The identifier must match exactly, including its case.", hint),
       searches.some((one) => one.isTruncated) && emptyBox('To list older periods, run "tallykeep usage".'),
       typeForm(query),
       timeline(identifier, signal),
@@ -87,11 +94,10 @@ export function mount(container, { query }, viewSignal) {
  * Looks up an identifier in one binding. `found` contains the data of a card for each limiter that may count it.
  * `isTruncated` is true if older periods were not fetched.
  */
-async function searchBinding(binding, query, allDenials, signal) {
+async function searchBinding(binding, query, { policies, typesWithoutPolicy = [] }, allDenials, signal) {
   const { identifier } = query;
   const get = (path, parameters = {}) => getJson(withQuery(path, parameters), { signal });
-  const [{ policies, typesWithoutPolicy = [] }, sample, usage] = await Promise.all([
-    get("admin/policies"),
+  const [sample, usage] = await Promise.all([
     get("admin/objects", { binding, limit: SAMPLE_LIMITERS }),
     readPages("periods", undefined, (cursor) => get("usage", { binding, identifier, cursor }), Infinity),
   ]);
@@ -102,25 +108,30 @@ async function searchBinding(binding, query, allDenials, signal) {
   const types = new Set([...known, ...sampled.slice(0, sample.cursor ? SAMPLE_TYPES_MAX : 0)].filter(Boolean));
   const waiting = [
     ...[...types].map((type) => ({ name: `${type}:${identifier}` })),
-    ...sample.objects.filter(({ name }) => name?.endsWith(`:${identifier}`)),
+    ...sample.objects.filter(({ name }) => name === identifier || name?.endsWith(`:${identifier}`)),
     ...denied,
     ...(query.binding === binding && (query.name || query.id) ? [query] : []),
     { name: identifier },
   ];
-  const paths = [...new Set(waiting.map(({ name, id }) => (name ? encodePath("name", name) : encodePath("id", id))))];
+  // A path cannot contain the names `.` and `..`, so such a limiter is found only by its id.
+  const toPath = ({ name, id }) =>
+    name && !/^\.\.?$/.test(name) ? encodePath("name", name) : id && encodePath("id", id);
+  const paths = [...new Set(waiting.map(toPath).filter(Boolean))];
 
   async function lookUp(path) {
     const limiter = await get(`admin/limiters/${encodePath(binding)}/${path}`, { identifier });
     const { type } = limiter;
     const policy = policies.find((one) => one.binding === binding && one.type === type);
     const customer = { binding, type, identifier };
+    const periods = usage.periods.filter((one) => one.type === type);
+    const hasTerms = withTerms.some((one) => one.type === type && one.identifiers !== 0);
+    const canHaveCredits = !policy || policy.limits.some(({ metered }) => metered) || periods.length > 0;
     const [terms, credits] = await Promise.all([
-      withTerms.some((one) => one.type === type) && get("terms", customer).catch(ignoreNotFound),
-      type ? get("grants", customer).then(({ grants }) => grants) : [],
+      hasTerms && get("terms", customer).catch(ignoreNotFound),
+      type && canHaveCredits ? get("grants", customer).then(({ grants }) => grants) : [],
     ]);
     const denials = denied.filter(({ id }) => id === limiter.id);
-    const periods = usage.periods.filter((one) => one.type === type);
-    return { rule: { ...customer, ...terms }, policy, limiter, credits, denials, periods };
+    return { rule: { ...customer, limits: policy?.limits, ...terms }, policy, limiter, credits, denials, periods };
   }
   // A limiter can be found both by its name and by its id.
   const found = new Map();

@@ -1,10 +1,13 @@
 /** The form for the limits of a policy. The node validates whether their options are compatible. */
 
 import { actions, button, field, h, numberInput, select, textInput } from "../dom.js";
+import { readName, readTime } from "../input.js";
 import { PERIODS, UNITS_MS, splitWindow } from "../limits.js";
 
 const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
 const ALGORITHM_OPTIONS = ALGORITHMS.map((name) => [name, name.replace("-", " ")]);
+const MODES = Object.entries({ "": "Unchanged", false: "Hard: can deny", true: "Soft: can be exceeded" });
+const CAP_ATTRIBUTES = { pattern: "unlimited|\\d{1,15}", title: "A number, or unlimited to remove the cap" };
 const UNIT_OPTIONS = [
   ...Object.entries(UNITS_MS)
     .map(([unit, ms]) => [ms, `${unit}s`])
@@ -45,7 +48,7 @@ function limitFields(limit) {
 }
 
 /** Renders the fields for the alerts of a limit or an override. An override can remove alerts with `none`. */
-export function alertFields({ alertPercents, alertRemaining }) {
+function alertFields({ alertPercents, alertRemaining }) {
   // The pattern rejects `1,000`, which would otherwise be read as two amounts.
   const attributes = { pattern: "none|\\d+%?((, +| +)\\d+%?)*", title: "Numbers such as 80, 100" };
   const input = (name, list) => textInput(name, list && (list.join(", ") || "none"), attributes);
@@ -55,9 +58,33 @@ export function alertFields({ alertPercents, alertRemaining }) {
   ];
 }
 
-export function readAlerts({ percents, remaining }) {
+function readAlerts({ percents, remaining }) {
   const read = (input) => (input?.value ? (input.value.match(/\d+/g) ?? []).map(Number) : undefined);
   return { alertPercents: read(percents), alertRemaining: read(remaining) };
+}
+
+/** Renders the fields in which a plan or an override changes a limit, except for the cap. */
+export function changeFields({ algorithm, metered }, change) {
+  return [
+    field("Amount", numberInput("requests", change.requests, { min: 0 })),
+    algorithm === "token-bucket" && field("Burst", numberInput("burst", change.burst)),
+    field("Mode", select({ name: "soft" }, MODES, String(change.soft))),
+    ...(metered ? alertFields(change) : []),
+  ];
+}
+
+export function readChange(inputs) {
+  const [requests, burst] = [inputs.requests, inputs.burst].map((one) => (one?.value ? one.valueAsNumber : undefined));
+  return { requests, burst, soft: inputs.soft.value ? inputs.soft.value === "true" : undefined, ...readAlerts(inputs) };
+}
+
+export function capField({ overage }, required) {
+  const input = textInput("cap", overage, { ...CAP_ATTRIBUTES, required });
+  return field("Overage cap, if soft (a number, or unlimited)", input);
+}
+
+export function readCap({ cap }) {
+  return cap?.value ? { overage: cap.value === "unlimited" ? cap.value : Number(cap.value) } : {};
 }
 
 function disableUnusedFields({ algorithm, unit, window, burst, timeZone, anchorDay, anchorTime }) {
@@ -71,15 +98,15 @@ function disableUnusedFields({ algorithm, unit, window, burst, timeZone, anchorD
 export function readLimits(editor) {
   const read = (input, convert = String) => (input.disabled || !input.value ? undefined : convert(input.value));
   return [...editor.querySelectorAll(".limit")].map(({ elements: inputs }) => ({
-    name: read(inputs.label),
+    name: readName(inputs.label) || undefined,
     requests: read(inputs.requests, Number),
     windowMs: read(inputs.window, (length) => length * inputs.unit.value),
     period: PERIODS.find((period) => period === read(inputs.unit)),
     algorithm: read(inputs.algorithm),
     burst: read(inputs.burst, Number),
-    timeZone: read(inputs.timeZone),
+    timeZone: read(inputs.timeZone, () => readName(inputs.timeZone)),
     anchorDay: read(inputs.anchorDay, Number),
-    anchorTime: read(inputs.anchorTime, (time) => Date.parse(`${time}Z`)),
+    anchorTime: read(inputs.anchorTime, () => readTime(inputs.anchorTime, "Z")),
     metered: inputs.metered.checked,
     soft: inputs.soft.checked,
     overage: read(inputs.overage, Number),

@@ -1,10 +1,17 @@
 /** The dialogs that refund or reset a limiter's count, and those that grant or revoke credits. */
 
-import { encodePath, postJson, request, withQuery } from "../api.js";
+import { encodePath, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
-import { field, numberInput, readTime, select, textInput, timeInput } from "../dom.js";
-import { escapeText, formatCount } from "../format.js";
+import { field, numberInput, select, textInput, timeInput } from "../dom.js";
+import { escapeText, formatCount, utcSecond } from "../format.js";
+import { readName, readTime } from "../input.js";
+import { describeRate, parseLimit } from "../limits.js";
 import { describeGrant, describeReturned, describeRevocation } from "./customer-history.js";
+
+/** How long after its end a period can be refunded. */
+const LATE_REFUND_MS = 35 * 86_400_000;
+/** Maximum number of closed periods that are offered. Others can be chosen by their time. */
+const CLOSED_PERIODS_MAX = 20;
 
 const amountInput = (value) => numberInput("amount", value, { required: true });
 const limiterPath = (binding, id, route) => `do/${encodePath(binding, "id", id, route)}`;
@@ -12,8 +19,7 @@ const listNames = (limits) => limits.map(({ name }) => name).filter(Boolean);
 const toOptions = (names) => [...new Set(names)].map((name) => [name, escapeText(name)]);
 
 /** Renders a choice of one limit. If there are several, none is preselected, because their units differ. */
-function limitSelect(names) {
-  const options = toOptions(names);
+function limitSelect(options) {
   return select({ name: "limit", required: true }, options.length > 1 ? [["", "Choose…"], ...options] : options);
 }
 
@@ -30,60 +36,83 @@ function describeRefund({ refunded, metered = {}, unmatched = [] }, name, amount
 }
 
 /**
- * Asks the user for a limit and an amount, and refunds it. `billed` lists the names of the limits with a bill. Without
- * `type`, the node cannot find metered counts.
+ * Lists what can be refunded on a customer's card. Each choice has a `label`, the `name` of its limit if it has one,
+ * whether it `isBilled`, and the `time` of its period if that is closed.
  */
-export function confirmRefund({ binding, id, type, limits }, identifier, billed, status, done) {
-  const amount = amountInput();
-  const names = [...listNames(limits), ...billed];
-  // An amount can address only a limit that has a name.
-  const limit = names.length > 0 ? limitSelect(names) : undefined;
-  const time = billed.length > 0 ? timeInput("time") : undefined;
+export function listRefundChoices({ limiter, policy, periods }) {
+  const counted = limiter.limits.filter(({ count, algorithm }) => count > 0 && algorithm !== "concurrency");
+  const unmetered = counted.map(parseLimit).filter(({ metered }) => !metered);
+  const bills = periods.filter(({ total, endTime }) => policy && total > 0 && endTime > limiter.now - LATE_REFUND_MS);
+  const open = bills.filter(({ endTime }) => endTime > limiter.now).map(({ limit }) => limit);
+  const closed = bills
+    .filter(({ endTime }) => endTime <= limiter.now)
+    .sort((one, other) => other.endTime - one.endTime);
+  return [
+    // An amount cannot address a limit without a name, except together with all other unmetered limits.
+    ...(unmetered.some(({ name }) => !name) ? [{ label: unmetered.map(describeRate).join(" and ") }] : []),
+    ...[...new Set(listNames(unmetered))].map((name) => ({ label: name, name })),
+    ...[...new Set(open)].map((name) => ({ label: name, name, isBilled: true })),
+    ...closed.slice(0, CLOSED_PERIODS_MAX).map(({ limit: name, endTime }) => {
+      return { label: `${name}, in the period until ${utcSecond(endTime)}`, name, isBilled: true, time: endTime - 1 };
+    }),
+  ];
+}
+
+/** Asks the user for one of `choices` and an amount, and refunds it. */
+export function confirmRefund({ binding, id, type }, identifier, choices) {
+  const [amount, time] = [amountInput(), timeInput("time")];
+  const limit = limitSelect(choices.map(({ label }, index) => [index, escapeText(label)]));
+  const chooseLimit = () => (time.disabled = !choices[limit.value]?.isBilled || "time" in choices[limit.value]);
+  limit.addEventListener("input", chooseLimit);
+  chooseLimit();
   // The idempotency key makes a retry after a lost response safe. `randomUUID` is unavailable without HTTPS.
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
-  confirmChange("Refund usage?", "Refund", status, done, {
+  confirmChange("Refund usage?", "Refund", identifier, {
     intro: [
       "The count of ",
       subject(identifier),
       " is reduced.",
-      type && " If your token has the scope billing, the bill is reduced too.",
+      choices.some(({ isBilled }) => isBilled) &&
+        " Refunding a metered limit lowers the bill, and requires the scope billing.",
     ],
     fields: [
-      limit && field("Limit", limit),
+      field("Limit", limit),
       field("Amount", amount),
-      time && field("Billed at, in your local time (by default now)", time),
+      field("Billed at, in your local time (by default now)", time),
     ],
-    async apply() {
-      const path = limiterPath(binding, id, "refund");
+    async apply(send) {
+      const { name, isBilled, time: periodTime } = choices[limit.value];
       const number = amount.valueAsNumber;
-      const body = { type: type ?? undefined, identifier, amount: limit ? { [limit.value]: number } : number };
-      body.time = time && readTime(time);
-      const response = await postJson(path, body, { key: `${key}-${limit?.selectedIndex}-${number}-${body.time}` });
-      return describeRefund(response, limit?.value, number);
+      // Without `type`, the node cannot find metered counts, and so changes no bill.
+      const body = { type: isBilled ? type : undefined, identifier, amount: name ? { [name]: number } : number };
+      body.time = time.disabled ? periodTime : readTime(time);
+      const options = { body, key: `${key}-${limit.value}-${number}-${body.time}` };
+      return describeRefund(await send("POST", limiterPath(binding, id, "refund"), options), name, number);
     },
   });
 }
 
 /** Asks the user for confirmation, and resets all unmetered counts or those of one limit. */
-export function confirmReset({ binding, id, type, limits }, identifier, status, done) {
+export function confirmReset({ binding, id, type, limits }, identifier) {
   const limit = select({ name: "limit" }, [["", "all unmetered limits"], ...toOptions(listNames(limits))]);
-  confirmChange("Reset this limiter?", "Reset", status, done, {
+  confirmChange("Reset this limiter?", "Reset", identifier, {
     isDanger: true,
     intro: ["The count of ", subject(identifier), " is cleared irreversibly. Metered limits do not change."],
     fields: field("Limit", limit),
-    async apply() {
-      await postJson(limiterPath(binding, id, "reset"), { type, identifier, limit: limit.value || undefined });
+    async apply(send) {
+      const body = { type, identifier, limit: limit.value || undefined };
+      await send("POST", limiterPath(binding, id, "reset"), { body });
       return "The count was reset.";
     },
   });
 }
 
 /** Asks the user for a grant to one of `limits`, and creates it. Its id makes a retry safe. */
-export function confirmGrant({ binding, type, identifier }, limits, status, done) {
-  const [limit, amount] = [limitSelect(listNames(limits)), amountInput()];
+export function confirmGrant({ binding, type, identifier }, limits) {
+  const [limit, amount] = [limitSelect(toOptions(listNames(limits))), amountInput()];
   const id = textInput("grant", "", { required: true, placeholder: "such as the id of the payment" });
   const expires = timeInput("expires", undefined, Date.now());
-  confirmChange("Grant credits?", "Grant", status, done, {
+  confirmChange("Grant credits?", "Grant", identifier, {
     intro: [
       subject(identifier),
       " uses credits once a period's allowance is used up. This requires the scope billing.",
@@ -94,27 +123,27 @@ export function confirmGrant({ binding, type, identifier }, limits, status, done
       field("Id", id),
       field("Expires, in your local time (optional)", expires),
     ],
-    async apply() {
+    async apply(send) {
       const grant = {
         limit: limit.value,
-        id: id.value.trim(),
+        id: readName(id),
         amount: amount.valueAsNumber,
         expiresTime: readTime(expires),
       };
       const body = { type, identifier, ...grant };
-      const response = await request(withQuery("grants", { binding }), { method: "POST", body });
-      if (response.headers.has("Idempotency-Replayed")) return "This grant already exists. No credits were added.";
-      return describeGrant(await response.json());
+      const stored = await send("POST", withQuery("grants", { binding }), { body });
+      return stored.isReplayed ? "This grant already exists. No credits were added." : describeGrant(stored);
     },
   });
 }
 
-export function confirmRevoke({ binding, type, identifier }, { id }, status, done) {
-  confirmChange("Revoke this grant?", "Revoke", status, done, {
+export function confirmRevoke({ binding, type, identifier }, { id }) {
+  confirmChange("Revoke this grant?", "Revoke", identifier, {
     isDanger: true,
     intro: [subject(identifier), " loses the balance of the grant ", subject(id), ". This requires the scope billing."],
-    async apply() {
-      return describeRevocation(await postJson(withQuery("grants/revoke", { binding }), { type, identifier, id }));
+    async apply(send) {
+      const body = { type, identifier, id };
+      return describeRevocation(await send("POST", withQuery("grants/revoke", { binding }), { body }));
     },
   });
 }

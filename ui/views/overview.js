@@ -33,7 +33,7 @@ function clusterSection(signal) {
     patch(tiles, [
       tile("Allowed", formatRate(now.allowed), note),
       tile("Denied", formatRate(now.denied), note),
-      tile("Open reservations", formatCount(recorded.latest?.sum("tallykeep_reservations"))),
+      tile("Open reservations", formatCount(!recorded.error && recorded.latest?.sum("tallykeep_reservations"))),
     ]);
     checks.update(points);
     patch(ranking, !error && (latest ? mostDenied(latest) : loadingBox()));
@@ -41,12 +41,9 @@ function clusterSection(signal) {
   return section("cluster", "The whole cluster", [trouble, tiles, checks.element, ranking]);
 }
 
-function partialBanner({ missingNodes, upgrading }) {
+function partialBanner({ missingNodes }) {
   const nodes = missingNodes.map((id) => `node ${id}`).join(" and ");
-  const text = upgrading
-    ? `The checks and denials of ${nodes} are missing until the cluster has switched to release 0.5.`
-    : `The checks and denials of ${nodes}, which did not respond, are missing.`;
-  return banner("warn", "Incomplete.", text);
+  return banner("warn", "Incomplete.", `The checks and denials of ${nodes}, which did not respond, are missing.`);
 }
 
 function mostDenied({ limiters, sinceTime, missingNodes }) {

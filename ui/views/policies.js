@@ -4,7 +4,8 @@ import { listBindings, getJson } from "../api.js";
 import { actions, button, fill, h } from "../dom.js";
 import { NONE, formatCount, safeLines, safeText, timeTag } from "../format.js";
 import { describeLimits } from "../limits.js";
-import { emptyBox, loadingBox, startLoading } from "../problem.js";
+import { startLoading } from "../load.js";
+import { emptyBox, loadingBox } from "../problem.js";
 import { link } from "../router.js";
 import { Table } from "../table.js";
 import { mountPolicy } from "./policy.js";
@@ -21,7 +22,6 @@ export function mount(container, { rest: [binding, type] }, viewSignal) {
   let policies = [];
   let bindings = [];
 
-  const status = h("span", { role: "status" });
   const table = new Table({
     caption: "Policies for checks that specify no limits",
     key: policyKey,
@@ -37,19 +37,19 @@ export function mount(container, { rest: [binding, type] }, viewSignal) {
     ],
   });
   const results = h("div", {}, loadingBox());
-  const create = button("New policy…", () => editPolicy({ revision: 0 }, bindings, status, load), "main");
-  fill(container, actions(create, status), results);
+  const create = button("New policy…", () => editPolicy({ revision: 0 }, bindings), "main");
+  fill(container, actions(create), results);
 
   /** Renders a row's buttons. They outlive changes to the policy, so they look up its current version on each click. */
   function policyActions(row) {
     const current = () => policies.find((one) => policyKey(one) === policyKey(row));
     return actions(
-      button("Change…", () => editPolicy(current(), bindings, status, load)),
-      button("Delete…", () => deletePolicy(current(), status, load), "danger"),
+      button("Change…", () => editPolicy(current())),
+      button("Delete…", () => deletePolicy(current()), "danger"),
     );
   }
 
-  const load = startLoading(results, viewSignal, async (signal) => {
+  startLoading(results, viewSignal, async (signal) => {
     [{ policies }, bindings] = await Promise.all([
       getJson("admin/policies", { signal }),
       listBindings("RateLimiter", signal),

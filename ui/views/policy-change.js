@@ -1,45 +1,49 @@
 /** The dialogs that change policies and terms. */
 
-import { encodePath, postJson, request, withQuery } from "../api.js";
+import { encodePath, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
-import { field, h, numberInput, readTime, select, textInput, timeInput } from "../dom.js";
+import { field, h, select, textInput, timeInput } from "../dom.js";
 import { escapeText, formatCount } from "../format.js";
+import { inputError, readName, readTime } from "../input.js";
 import { parseLimit, readOverrides } from "../limits.js";
-import { alertFields, limitEditor, readAlerts, readLimits } from "./limit-editor.js";
+import { capField, changeFields, limitEditor, readCap, readChange, readLimits } from "./limit-editor.js";
 
-const MODES = Object.entries({ "": "Unchanged", false: "Hard: can deny", true: "Soft: can be exceeded" });
-const CAP_ATTRIBUTES = { pattern: "unlimited|\\d{1,16}", title: "A number, or unlimited to remove the cap" };
+/** Returns the path of a policy, or of something below it, without the binding. */
+export const policyPath = ({ type }, ...rest) => `admin/policies/${encodePath(type, ...rest)}`;
 
-export function policyPath({ binding, type }, confirm) {
-  return withQuery(`admin/policies/${encodePath(type)}`, { binding, confirm });
-}
+/** Replaces the node's message about a conflict, which speaks of a header. */
+const explainConflict = (detail) => (error) => {
+  throw error.status === 412 ? Object.assign(error, { title: "Conflict", detail }) : error;
+};
+const CHANGED = "Another user has changed this policy. Nothing was saved.";
 
 /**
  * Opens the dialog that edits a policy. If `policy` has no type, the user creates one, and chooses among `bindings`.
  */
-export function editPolicy(policy, bindings, status, done) {
+export function editPolicy(policy, bindings = [policy.binding]) {
   const isNew = policy.type === undefined;
   const names = bindings.map((name) => [name, name]);
   const binding = select({ name: "binding" }, names, policy.binding);
   const type = textInput("type", policy.type, { required: true });
   const limits = limitEditor(policy.limits);
-  confirmChange(isNew ? "Create a policy?" : "Change this policy?", isNew ? "Create" : "Change", status, done, {
+  confirmChange(isNew ? "Create a policy?" : "Change this policy?", isNew ? "Create" : "Change", policy.type, {
     intro: [
       "The policy applies immediately to checks of ",
       isNew ? "its type" : subject(policy.type),
       " that specify no limits.",
     ],
     fields: [isNew && field("Binding", binding), isNew && field("Type", type), limits],
-    async apply(confirm) {
-      const path = policyPath({ binding: binding.value, type: type.value }, confirm);
-      await request(path, { method: "PUT", body: { limits: readLimits(limits) }, revision: policy.revision });
+    async apply(send, confirm) {
+      const path = withQuery(policyPath({ type: readName(type) }), { binding: binding.value, confirm });
+      const options = { body: { limits: readLimits(limits) }, revision: policy.revision };
+      await send("PUT", path, options).catch(explainConflict(isNew ? "This type already has a policy." : CHANGED));
       return "The policy was saved.";
     },
   });
 }
 
-export function deletePolicy(policy, status, done) {
-  confirmChange("Delete this policy?", "Delete", status, done, {
+export function deletePolicy(policy) {
+  confirmChange("Delete this policy?", "Delete", policy.type, {
     isDanger: true,
     intro: [
       "Checks of the type ",
@@ -47,15 +51,15 @@ export function deletePolicy(policy, status, done) {
       " will need limits of their own. ",
       `Its plans are deleted too, and so are its customers' terms: ${formatCount(policy.identifiers)}.`,
     ],
-    async apply(confirm) {
-      await request(policyPath(policy, confirm), { method: "DELETE", revision: policy.revision });
+    async apply(send, confirm) {
+      const path = withQuery(policyPath(policy), { binding: policy.binding, confirm });
+      await send("DELETE", path, { revision: policy.revision }).catch(explainConflict(CHANGED));
       return "The policy was deleted.";
     },
   });
 }
 
 const futureTime = (label, ms) => field(label, timeInput("time", ms, Date.now()));
-const readNumber = (input) => (input?.value ? input.valueAsNumber : undefined);
 
 // The form of a term has a `title`, `fields` that show the stored value, and `read`, which returns the request fields.
 
@@ -89,50 +93,41 @@ function billingPeriodForm({ billingPeriod }) {
     field("Start of one period, in your local time", anchor),
     field("Time zone, such as Europe/Berlin", zone),
   ];
-  const read = () => ({ billingPeriod: { anchorTime: readTime(anchor), timeZone: zone.value || undefined } });
+  const read = () => ({ billingPeriod: { anchorTime: readTime(anchor), timeZone: readName(zone) || undefined } });
   return { title: "Billing period", fields, read };
 }
 
 /** Shows only the stored `change`. Saving the resulting limit would shield it from later edits of the plan or policy. */
-function overrideForm({ key, algorithm, metered }, change) {
+function overrideForm(limit, change) {
+  const { key } = limit;
   const fields = [
     h("p", { class: "note" }, "An empty field keeps the value of the plan, or else of the policy."),
-    field("Amount", numberInput("requests", change.requests, { min: 0 })),
-    algorithm === "token-bucket" && field("Burst", numberInput("burst", change.burst)),
-    field("Mode", select({ name: "soft" }, MODES, String(change.soft))),
-    ...(metered ? alertFields(change) : []),
+    ...changeFields(limit, change),
     futureTime("Until, in your local time (optional)", change.expiresTime),
   ];
   function read(inputs) {
-    const amounts = { requests: readNumber(inputs.requests), burst: readNumber(inputs.burst) };
-    const soft = inputs.soft.value ? inputs.soft.value === "true" : undefined;
-    return { overrides: { [key]: { ...amounts, soft, ...readAlerts(inputs), expiresTime: readTime(inputs.time) } } };
+    const override = readChange(inputs);
+    if (JSON.stringify(override) === "{}") throw inputError("Enter a value, or remove the override under Terms.");
+    return { overrides: { [key]: { ...override, expiresTime: readTime(inputs.time) } } };
   }
   return { title: `Override of ${escapeText(key)}`, fields, read };
 }
 
-function capForm({ key }, { overage, expiresTime } = {}) {
-  const cap = textInput("cap", overage, { ...CAP_ATTRIBUTES, required: true });
-  const fields = [
-    field("Overage cap, if soft (a number, or unlimited)", cap),
-    futureTime("Until, in your local time (optional)", expiresTime),
-  ];
-  const read = ({ time }) => {
-    const overage = cap.value === "unlimited" ? cap.value : Number(cap.value);
-    return { overrides: { [key]: { overage, expiresTime: readTime(time) } } };
-  };
+function capForm({ key }, cap = {}) {
+  const fields = [capField(cap, true), futureTime("Until, in your local time (optional)", cap.expiresTime)];
+  const read = (inputs) => ({ overrides: { [key]: { ...readCap(inputs), expiresTime: readTime(inputs.time) } } });
   return { title: `Cap of ${escapeText(key)}`, fields, read };
 }
 
-function changeTerms({ binding, type, identifier }, change, confirm) {
-  return postJson(withQuery("terms", { binding }), { type, identifier, ...change, confirm });
+function changeTerms(send, { binding, type, identifier }, change, confirm) {
+  return send("POST", withQuery("terms", { binding }), { body: { type, identifier, ...change, confirm } });
 }
 
 /** Opens the dialog that blocks the identifier on a customer's card. This is the only term that needs no policy. */
-export function confirmBlock(rule, status, done) {
+export function confirmBlock(rule) {
   const { fields, read } = blockForm(rule);
   const group = h("fieldset", { class: "stack" }, fields);
-  confirmChange("Block this customer?", "Block", status, done, {
+  confirmChange("Block this customer?", "Block", rule.identifier, {
     isDanger: true,
     intro: [
       "All checks and reservations of ",
@@ -142,15 +137,25 @@ export function confirmBlock(rule, status, done) {
       " are denied.",
     ],
     fields: group,
-    async apply(confirm) {
-      await changeTerms(rule, read(group.elements), confirm);
-      return "The customer was blocked.";
+    async apply(send, confirm) {
+      await changeTerms(send, rule, read(group.elements), confirm);
+      return "The block was saved.";
+    },
+  });
+}
+
+export function confirmUnblock(rule) {
+  confirmChange("Unblock this customer?", "Unblock", rule.identifier, {
+    intro: [subject(rule.identifier), " is no longer blocked under the type ", subject(rule.type), "."],
+    async apply(send) {
+      await changeTerms(send, rule, { remove: ["block"] });
+      return "The block was removed.";
     },
   });
 }
 
 /** Opens the dialog that sets one term of the identifier on a customer's card. */
-export function setTerm({ rule, policy: { plans }, limiter }, status, done) {
+export function setTerm({ rule, policy: { plans }, limiter }) {
   const limits = limiter.limits.filter(({ limit }) => limit !== null).map(parseLimit);
   const overrides = limits.map((limit) => overrideForm(limit, readOverrides(rule)[limit.key] ?? {}));
   const caps = limits.filter(({ metered }) => metered).map((limit) => capForm(limit, rule.caps?.[limit.key]));
@@ -164,23 +169,23 @@ export function setTerm({ rule, policy: { plans }, limiter }, status, done) {
   const group = h("fieldset", { class: "stack" }, forms[0].fields);
   const onchange = () => group.replaceChildren(...forms[choice.value].fields.filter(Boolean));
   const choice = select({ name: "term", onchange }, [...forms.map(({ title }) => title).entries()]);
-  confirmChange("Set a term?", "Set", status, done, {
+  confirmChange("Set a term?", "Set", rule.identifier, {
     intro: ["This replaces one term of ", subject(rule.identifier), ", and changes no other."],
     fields: [field("Term", choice), group],
-    async apply(confirm) {
-      await changeTerms(rule, forms[choice.value].read(group.elements), confirm);
+    async apply(send, confirm) {
+      await changeTerms(send, rule, forms[choice.value].read(group.elements), confirm);
       return "The term was saved.";
     },
   });
 }
 
 /** Asks the user for confirmation, and removes one of the terms that `listTerms` returns. */
-export function removeTerm(rule, { title, removal }, status, done) {
-  confirmChange("Remove this term?", "Remove", status, done, {
+export function removeTerm(rule, { title, removal }) {
+  confirmChange("Remove this term?", "Remove", rule.identifier, {
     isDanger: true,
     intro: [subject(rule.identifier), " loses the term ", subject(title), ", and keeps all others."],
-    async apply(confirm) {
-      await changeTerms(rule, removal, confirm);
+    async apply(send, confirm) {
+      await changeTerms(send, rule, removal, confirm);
       return "The term was removed.";
     },
   });

@@ -1,14 +1,21 @@
 /** The change history of policies and plans, from the admin audit log. */
 
 import { listBindings, postJson } from "../api.js";
+import { actions, button } from "../dom.js";
 import { safeLines, safeText, timeTag } from "../format.js";
 import { describeLimits, describePlan, rewordLimits } from "../limits.js";
 import { pagedList } from "../list.js";
 import { link } from "../router.js";
 import { ADMIN_LOG, logPath } from "./audit-filter.js";
 
-/** Renders the changes to a policy and its plans, including those made by imports of Envoy domains. */
-export function policyHistory({ binding, type }, signal) {
+/** A node records a change only after it has responded. */
+const RECORDING_MS = 1_000;
+
+/**
+ * Renders the changes to a policy and its plans, including those made by imports of Envoy domains.
+ * `restore(plan, limits)` opens an editor with earlier limits: those of a plan, or else of the policy.
+ */
+export function policyHistory({ binding, type }, restore, signal) {
   const imported = (entry) => {
     const { target, what } = entry.details;
     const into = new URLSearchParams(target.split("?")[1]).get("binding") ?? binding;
@@ -21,7 +28,7 @@ export function policyHistory({ binding, type }, signal) {
     }));
   };
   const details = { "what.changed.binding": binding, "what.changed.type": type };
-  return historyTable(signal, [
+  return historyTable(restore, signal, [
     { filter: { action: ["policies.put", "policies.delete"], details }, rows: toPolicyRows },
     { filter: { action: "policies.post" }, rows: imported },
   ]);
@@ -32,10 +39,11 @@ function toPolicyRows(entry) {
   const { kind, plan } = what.changed;
   const describe = kind === "plan" ? (stored) => [`Plan ${plan}`, ...describePlan(stored)] : describeLimits;
   const text = (stored) => (stored ? describe(stored) : []);
-  return [{ entry, before: text(what.before), after: text(entry.action === "policies.put" && what) }];
+  const versions = { before: what.before, after: entry.action === "policies.put" && what };
+  return [{ entry, plan, versions, before: text(versions.before), after: text(versions.after) }];
 }
 
-function historyTable(signal, searches) {
+function historyTable(restore, signal, searches) {
   /** Fetches one page of each search. A finished search has the cursor `null`. */
   async function read(cursors = []) {
     if ((await listBindings("AuditLogger", signal)).length === 0) return { rows: [] };
@@ -57,7 +65,10 @@ function historyTable(signal, searches) {
   }
   const cell = (lines) => safeLines(lines.length > 0 ? lines : ["None"]);
   const author = ({ details, ip }) => (details.tokenName ? `${details.tokenName} (${ip})` : ip);
+  const restoreButtons = ({ plan, versions = {} }) =>
+    Object.entries(versions).map(([side, one]) => one && button(`Restore ${side}…`, () => restore(plan, one.limits)));
   return pagedList({
+    lagMs: RECORDING_MS,
     caption: "History",
     none: "The admin audit log contains no changes to this policy.",
     signal,
@@ -70,6 +81,7 @@ function historyTable(signal, searches) {
       { title: "Changed by", kind: "brief", cell: ({ entry }) => safeText(author(entry)) },
       { title: "Before", cell: ({ before }) => cell(before) },
       { title: "After", cell: ({ after }) => cell(after) },
+      { title: "Actions", cell: (row) => actions(restoreButtons(row)) },
     ],
   });
 }

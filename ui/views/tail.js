@@ -13,7 +13,13 @@ import { customerLink } from "./customer.js";
 /** The binding value that also selects the requests of operators, probes and this page, which have no binding. */
 const EVERYTHING = "*";
 const SCOPES = Object.entries({ "": "All client requests", [EVERYTHING]: "All requests" });
-const OUTCOMES = Object.entries({ "": "Any", true: "A soft limit would deny" });
+const OUTCOMES = Object.entries({ "": "Any", denied: "Denied", wouldDeny: "A soft limit would deny" });
+const REASONS = {
+  blocked: "blocked",
+  insufficient_credits: "insufficient credits",
+  rate_limited: "rate limited",
+  open_reservations: "open reservations",
+};
 /** Maximum number of requests shown. */
 const ROWS_MAX = 200;
 const DRAW_MS = 200;
@@ -24,11 +30,12 @@ export function mount(container, { query }, viewSignal) {
     field("Binding", bindingSelect(undefined, SCOPES, query.binding, viewSignal)),
     field("Object name", textInput("name", query.name, { placeholder: "login:*", maxlength: 1024 })),
     field("Status", textInput("status", query.status, { placeholder: "429, 5xx" })),
-    field("Outcome", select({ name: "wouldDeny" }, OUTCOMES, query.wouldDeny)),
+    field("Outcome", select({ name: "outcome" }, OUTCOMES, query.outcome)),
   ]);
-  const { binding, name, status, wouldDeny } = readForm(form);
+  const { binding, name, status, outcome } = readForm(form);
   const scope = binding === EVERYTHING ? undefined : binding;
-  const filter = { binding: scope, name, status: status?.replace(/\s/g, ""), wouldDeny };
+  const statuses = status?.replace(/\s/g, "") ?? (outcome === "denied" ? "429" : undefined);
+  const filter = { binding: scope, name, status: statuses, wouldDeny: outcome === "wouldDeny" || undefined };
   /** The received requests, newest last. There can be more than are shown. */
   let rows = [];
   /** The number of requests received when the view was paused, or undefined if it is not paused. */
@@ -94,6 +101,7 @@ export function mount(container, { query }, viewSignal) {
 
   function addRequest(event) {
     if (event.binding === null && binding !== EVERYTHING) return;
+    if (outcome === "denied" && event.status !== 429) return;
     received += 1;
     rows.push({ ...event, key: String(received) });
     if (rows.length >= 2 * ROWS_MAX) rows = rows.slice(-ROWS_MAX);
@@ -143,7 +151,6 @@ export function mount(container, { query }, viewSignal) {
     fill(results, isEmpty ? emptyBox("Requests appear here as they complete.") : table.element);
   }
 
-  document.addEventListener("token", follow, { signal: viewSignal });
   viewSignal.addEventListener("abort", () => {
     following.abort();
     clearTimeout(retrying);
@@ -153,9 +160,15 @@ export function mount(container, { query }, viewSignal) {
 }
 
 /** Renders a request's status. A 429 is only a warning, because denying is a limiter's purpose. */
-function statusTag({ status, wouldDeny }) {
+function statusTag({ status, wouldDeny, reason }) {
   const state = status >= 500 ? "bad" : status >= 400 || wouldDeny ? "warn" : "ok";
-  return h("span", { class: "state", "data-state": state }, String(status), wouldDeny && " would deny");
+  return h(
+    "span",
+    { class: "state", "data-state": state },
+    String(status),
+    wouldDeny && " would deny",
+    reason && ` ${REASONS[reason]}`,
+  );
 }
 
 function droppedBox(dropped) {

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use tallykeep_primitives::bounded::Integer;
 use tallykeep_primitives::bounds::{CURSOR_CHARS_MAX, QUERY_LIMIT_MAX, TIME_MS_MAX};
+use tallykeep_primitives::denial::DenialReason;
 
 use super::filter::with_read_filter;
 use crate::{Entry, Problem, Results, SuccessResponse};
@@ -202,6 +203,9 @@ pub struct TailedRequest {
     /// Whether the check was allowed, but a soft limit would have denied it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub would_deny: bool,
+    /// Why the check was denied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<DenialReason>,
     /// The time from the request headers to the response headers, in ms, with a precision of 1 µs.
     pub duration_ms: f64,
     /// The request's id, as in `X-Request-Id`.

@@ -61,8 +61,10 @@ pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> 
     let response = check_each(&api, key, items).await.map(|(results, policies)| {
         for (subject, result) in subjects.iter_mut().zip(&results) {
             subject.status = Some(result.status());
-            subject.would_deny =
-                matches!(result, CheckResult::Decided { decision, .. } if decision.would_deny);
+            if let CheckResult::Decided { decision, .. } = result {
+                subject.would_deny = decision.would_deny;
+                subject.reason = decision.limit_decision.reason;
+            }
         }
         json_response(&CheckResults::Each { results, policies })
     });

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tallykeep_api_types::TailedRequest;
 use tallykeep_machine::{Check, Decision, ObjectRef};
 use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
+use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::error::Result;
 use tallykeep_runtime::metrics::metrics;
 
@@ -54,6 +55,8 @@ pub(crate) struct Subject {
     pub(crate) status: Option<u16>,
     /// Whether the check was allowed, although a soft limit would have denied it.
     pub(crate) would_deny: bool,
+    /// Why the check was denied.
+    pub(crate) reason: Option<DenialReason>,
 }
 
 /// The subscription of one `/admin/tail` client. Dropping it unsubscribes.
@@ -150,17 +153,19 @@ impl Tail {
             identifier: None,
             status: LoggedStatus::for_response(response).as_u16(),
             would_deny: false,
+            reason: None,
             duration_ms: elapsed.as_micros() as f64 / 1000.0,
             request_id: request_id.as_str().to_owned(),
         };
         let subjects = response.extensions_mut().remove::<Vec<Subject>>();
         let subjects = subjects.unwrap_or_else(|| vec![Subject::default()]);
-        for Subject { name, identifier, status, would_deny } in subjects {
+        for Subject { name, identifier, status, would_deny, reason } in subjects {
             let event = TailedRequest {
                 name: request.name.clone().or(name),
                 identifier,
                 status: status.unwrap_or(request.status),
                 would_deny,
+                reason,
                 ..request.clone()
             };
             // The last tail client may have disconnected.
@@ -195,11 +200,13 @@ impl Drop for Watcher {
     }
 }
 
-/// Records which checks of an atomic request a soft limit would have denied. None is marked if the request was denied.
-pub(crate) fn mark_would_deny(subjects: &mut [Subject], decisions: &[Decision]) {
+/// Records why the checks of an atomic request were denied or, if the request was allowed, which of them a soft limit
+/// would have denied.
+pub(crate) fn record_decisions(subjects: &mut [Subject], decisions: &[Decision]) {
     let is_allowed = decisions.iter().all(|decision| decision.limit_decision.allowed);
     for (subject, decision) in subjects.iter_mut().zip(decisions) {
         subject.would_deny = is_allowed && decision.would_deny;
+        subject.reason = decision.limit_decision.reason.filter(|_| !is_allowed);
     }
 }
 

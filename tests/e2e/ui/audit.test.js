@@ -5,7 +5,14 @@ import { readFile } from "node:fs/promises";
 import { before, test } from "node:test";
 
 import { waitFor } from "../../../clients/js/test/support/wait.js";
-import { findAccessibilityIssues, openPage, measureOverflow, saveScreenshot, startBrowser } from "./support/browser.js";
+import {
+  findAccessibilityIssues,
+  openPage,
+  press,
+  measureOverflow,
+  saveScreenshot,
+  startBrowser,
+} from "./support/browser.js";
 import { startClusterWithData, createFileContext, putPolicy, send } from "./support/nodes.js";
 
 const context = createFileContext();
@@ -45,7 +52,7 @@ test("the audit view filters by type, user, IP address and time, and keeps the f
   await field("Type").fill("payment");
   await search();
   await waitForRows(page, 4);
-  assert.match(page.url(), /#\/audit\?type=payment$/);
+  assert.match(page.url(), /#\/audit\?type=payment&range=custom&from=/);
   await field("User").fill("user-0");
   await search();
   await waitForRows(page, 1);
@@ -69,7 +76,7 @@ test("the audit view filters by type, user, IP address and time, and keeps the f
   await page.locator(".empty").waitFor();
   assert.equal(await field("From (UTC)").inputValue(), "2020-01-01T00:00:30");
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-02T00:00:30&to=2020-01-01T00:00:30`);
-  await page.locator(".problem", { hasText: /is after endTime \d+999/ }).waitFor();
+  await page.locator(".problem", { hasText: "From is after To." }).waitFor();
   assert.deepEqual(page.violations, []);
   await page.context().close();
 });
@@ -87,6 +94,7 @@ test("the audit view and its export apply the same filters and sort order", asyn
   for (const [name, value, actions] of [
     ["Action", "placed, cancelled", "placed,cancelled"],
     ["User", 'bob, "Doe, Ann"', "placed,paid"],
+    ["User", "Doe, Ann", "placed"],
     ["Action begins with", "p", "placed,paid"],
     ["Except user", 'bob, "Doe, Ann"', "cancelled"],
     ["Except details", "note=by card", "placed,cancelled"],
@@ -257,12 +265,41 @@ test("follow mode shows each new audit entry exactly once", async () => {
   await page.context().close();
 });
 
+test("following a past range adds no later entries, and its empty export saves no file", async () => {
+  const page = await openPage(browser, endpoint, "#/audit?from=2020-01-01&to=2020-01-01");
+  page.on("download", () => page.violations.push("a file was saved"));
+  await press(page, "Follow");
+  await page.getByText("This range has ended.").waitFor();
+  assert.equal(await rows(page).count(), 0);
+  await press(page, "Export CSV");
+  await page.getByText("Nothing matches, so no file was saved.").waitFor();
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+test("a shared link to the last 24 hours keeps its entries, whereas a reload shows new ones", async () => {
+  await logMany("shared", 1);
+  const page = await openPage(browser, endpoint, "#/audit?type=shared");
+  await waitForRows(page, 1);
+  const { hash } = new URL(page.url());
+  await logMany("shared", 2);
+  const colleague = await openPage(browser, endpoint, hash);
+  await colleague.getByText("Showing 1 entry").waitFor();
+  await page.reload();
+  await waitForRows(page, 3);
+  for (const one of [page, colleague]) await one.context().close();
+});
+
 test("the Load more button appends older audit entries one page at a time", async () => {
   await logMany("many", 120);
   const page = await openPage(browser, endpoint, "#/audit?type=many");
   await waitForRows(page, 50);
-  for (const number of [100, 120]) {
-    await page.getByRole("button", { name: "Load more" }).click();
+  await page.route("**/query", (route) => route.fulfill({ status: 400, json: {} }), { times: 1 });
+  await press(page, "Load more");
+  await page.locator(".problem").waitFor();
+  assert.equal(await rows(page).count(), 50);
+  for (const [label, number] of Object.entries({ "Try again": 100, "Load more": 120 })) {
+    await press(page, label);
     await waitForRows(page, number);
   }
   await waitFor(
@@ -295,7 +332,7 @@ test("the downloaded CSV equals the node's export for the current search", async
   await waitForRows(page, 4);
   const [download] = await Promise.all([
     page.waitForEvent("download"),
-    page.getByRole("button", { name: "Export CSV" }).click(),
+    page.getByRole("button", { name: "Export CSV" }).dblclick(),
   ]);
   assert.match(download.suggestedFilename(), /^audit-.*\.csv$/);
   const saved = await readFile(await download.path(), "utf8");
@@ -347,7 +384,8 @@ test("From and To stand beside Time, take a date with or without a time, and rej
   ];
   assert.deepEqual([await to.inputValue(), fromBox.y], ["2020-01-01", timeBox.y]);
   await from.fill("2020-02-30");
-  assert.equal(await from.evaluate((input) => input.validity.valid), false);
+  await from.press("Enter");
+  await page.locator(".problem", { hasText: "“2020-02-30” is not a date" }).waitFor();
   await from.fill(`${dayOf(id)} 00:00`);
   await to.fill(dayOf(id));
   await to.press("Enter");

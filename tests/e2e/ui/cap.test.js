@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { before, test } from "node:test";
 
 import { startCluster } from "../../../clients/js/test/support/cluster.js";
-import { checkLayoutsAndClose, openPage, startBrowser } from "./support/browser.js";
+import { checkLayoutsAndClose, openPage, press, startBrowser } from "./support/browser.js";
 import { createFileContext, putPolicy, send } from "./support/nodes.js";
 
 const TOKENS = { name: "tokens", requests: 1000, period: "year", metered: true, soft: true };
@@ -17,8 +17,6 @@ before(async () => {
   endpoint = (await startCluster(context, 1)).endpoint(1);
   browser = await startBrowser(context);
 });
-
-const press = (parent, name) => parent.getByRole("button", { name, exact: true }).click();
 
 test("the policy editor sets a cap, keeps it during another edit, and removes it", async () => {
   await putPolicy(endpoint, "model", { limits: [TOKENS] });

@@ -100,6 +100,25 @@ test("the overview reports a missing leader while the quorum is lost", async () 
   await page.context().close();
 });
 
+test("the cluster view names no dead leader, and its error clears when the outage ends", async () => {
+  const stopped = await cluster.leader();
+  await cluster.signal(stopped, "SIGTERM");
+  const killed = await waitFor("another node leads", async () => {
+    const leader = await cluster.leader();
+    return leader !== stopped && leader;
+  });
+  await cluster.signal(killed, "SIGKILL");
+  const page = await openPage(browser, cluster.endpoint(6 - stopped - killed), "#/cluster");
+  await page.locator(".tile", { hasText: "LeaderNone" }).waitFor();
+  await page.locator(".view .problem").waitFor();
+  for (const id of [stopped, killed]) cluster.start(id);
+  await page.getByRole("table", { name: "Storage by binding" }).waitFor();
+  await page.locator(".health[data-state=ok]").waitFor();
+  for (const id of [stopped, killed]) await cluster.waitReady(id);
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
 test("the cluster view keeps showing the last status if the node that serves the page fails", async () => {
   const page = await openPage(browser, cluster.endpoint(3), "#/cluster");
   await page.locator(".health[data-state=ok]").waitFor();

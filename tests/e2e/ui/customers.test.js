@@ -9,6 +9,7 @@ import {
   checkLayoutsAndClose,
   findAccessibilityIssues,
   openPage,
+  press,
   saveScreenshot,
   startBrowser,
 } from "./support/browser.js";
@@ -25,8 +26,6 @@ let browser;
 const get = async (path) => (await fetch(endpoint + path)).json();
 const use = async (type, identifier, cost) =>
   assert.equal((await send(endpoint, "/check", { type, identifier, cost })).status, 200);
-
-const press = (parent, name) => parent.getByRole("button", { name, exact: true }).click();
 
 const put = (path, body) => putPolicy(endpoint, path, body);
 
@@ -450,8 +449,8 @@ test("a customer can be blocked and unblocked under a type without a policy", as
   await block("search");
   assert.equal(await card("search").locator("[data-title=Remaining]").textContent(), "0");
   assert.equal(await check("search"), 429);
-  await press(card("search"), "Remove…");
-  await press(dialog, "Remove");
+  await press(card("search"), "Unblock…");
+  await press(dialog, "Unblock");
   await card("search").getByRole("table", { name: "Terms" }).waitFor({ state: "detached" });
   assert.equal(await check("search"), 200);
 

@@ -80,7 +80,7 @@ test("the overview says when nodes are missing, and its rates ignore a node's re
     served += 1;
     const nodes = [counts(1, 1, served), ...second];
     const missingNodes = second.length > 0 ? [] : [2];
-    return route.fulfill({ json: { nodes, missingNodes, upgrading: false, sinceTime: 0, limiters: [] } });
+    return route.fulfill({ json: { nodes, missingNodes, sinceTime: 0, limiters: [] } });
   });
   await page.goto(`${endpoint}/ui#/overview`);
   const rates = await waitFor("all polls are recorded", () =>
@@ -195,10 +195,7 @@ test("a refund that is repeated because its response was lost is applied once", 
   await page.getByLabel("Amount").fill("2");
   const refundButton = page.locator("dialog").getByRole("button", { name: "Refund" });
   await refundButton.click();
-  await page
-    .locator(".problem", { hasText: "may have been applied" })
-    .getByRole("button", { name: "Try again" })
-    .click();
+  await page.locator("dialog .problem", { hasText: "may have been applied" }).waitFor();
   await refundButton.click();
   await page.getByText("2 refunded.").waitFor();
   assert.equal((await check()).body.remaining, 50 - 4);

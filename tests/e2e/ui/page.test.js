@@ -12,6 +12,7 @@ const VIEWS = {
   usage: "Limits and usage",
   "customer?identifier=user-7": "user-7",
   policies: "Limits and usage",
+  blocks: "Limits and usage",
   cluster: "Cluster",
   audit: "Audit log",
   tail: "Cluster",

@@ -4,7 +4,14 @@ import assert from "node:assert/strict";
 import { before, test } from "node:test";
 
 import { waitFor } from "../../../clients/js/test/support/wait.js";
-import { findAccessibilityIssues, openPage, measureOverflow, saveScreenshot, startBrowser } from "./support/browser.js";
+import {
+  findAccessibilityIssues,
+  openPage,
+  press,
+  measureOverflow,
+  saveScreenshot,
+  startBrowser,
+} from "./support/browser.js";
 import { changeTerms, startClusterWithData, createFileContext, putPolicy, send } from "./support/nodes.js";
 
 const context = createFileContext();
@@ -34,8 +41,6 @@ async function search(page, identifier) {
   await page.getByRole("searchbox").fill(identifier);
   await page.keyboard.press("Enter");
 }
-
-const press = (parent, name) => parent.getByRole("button", { name, exact: true }).click();
 
 /** Waits until the table row of the `api` policy begins with these cells. */
 async function waitForPolicyRow(page, ...cells) {
@@ -118,7 +123,6 @@ test("the policy editor creates, changes and deletes a policy, and rejects a con
   await press(dialog(page), "Create");
   // The node rejects the time zone, and the form keeps its input.
   await page.locator(".problem", { hasText: /zone/i }).waitFor();
-  await press(page, "Try again");
   await enterLimit(page, { "Time zone": "Europe/Berlin" });
   await press(page, "Add a limit");
   await press(page.locator(".limit").last(), "Remove");
@@ -141,6 +145,7 @@ test("the policy editor creates, changes and deletes a policy, and rejects a con
   await press(other, "Change…");
   await press(dialog(other), "Change");
   await other.getByText(/Another user has changed/).waitFor();
+  await press(dialog(other), "Cancel");
   await waitForPolicyRow(other, "api", "RATE_LIMITER", softText);
   await saveScreenshot(other, "policy-changed");
   // Block a customer under this policy. Deleting a policy that has per-customer settings must require a second

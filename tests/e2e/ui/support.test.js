@@ -121,7 +121,7 @@ test("why was this customer denied: every node gives the same reason, and shows 
   const reason = "Insufficient allowance and credits for “tokens”: it cost 800, and 100 remained.";
   for (const node of [...followers, leader]) {
     const page = await openAsSupport("", node);
-    await page.getByRole("searchbox").fill("acme ");
+    await page.getByRole("searchbox").fill("acme");
     await page.keyboard.press("Enter");
     const card = page.locator(".card", { has: page.getByRole("link", { name: "api", exact: true }) });
     assert.ok((await card.locator(".health").textContent()).endsWith(reason));

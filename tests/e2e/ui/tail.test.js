@@ -62,8 +62,8 @@ test("the live tail view shows requests as they are served, with links to their 
 
 test("the live tail view can filter for requests that a soft limit would have denied", async () => {
   await putPolicy(endpoint, "trial", { limits: [{ requests: 1, windowMs: 3_600_000, soft: true }] });
-  const page = await openTail("#/tail?wouldDeny=true");
-  assert.equal(await page.getByLabel("Outcome").inputValue(), "true");
+  const page = await openTail("#/tail?outcome=wouldDeny");
+  assert.equal(await page.getByLabel("Outcome").inputValue(), "wouldDeny");
   for (const identifier of ["bob", "ann", "ann"]) await send(endpoint, "/check", { type: "trial", identifier });
   await rows(page)
     .filter({ hasText: /200 would deny.*trial:ann/ })
@@ -71,6 +71,18 @@ test("the live tail view can filter for requests that a soft limit would have de
   assert.equal(await rows(page).count(), 1);
   await saveScreenshot(page, "tail-would-deny");
   assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+test("the live tail view can filter for denied requests, and gives their reasons", async () => {
+  await send(endpoint, "/terms", { type: "wix", identifier: "mallory", block: {} });
+  const page = await openTail("#/tail?outcome=denied");
+  await check("wix", "calm");
+  await check("wix", "user-7", 5);
+  const blocked = { type: "wix", identifier: "mallory", config: { requests: 5, windowMs: 3_600_000 } };
+  await send(endpoint, "/check/batch", { checks: [blocked] });
+  await waitForRows(page, 2);
+  assert.deepEqual(await page.locator("[data-title=Status]").allTextContents(), ["429 blocked", "429 rate limited"]);
   await page.context().close();
 });
 

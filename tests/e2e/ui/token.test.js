@@ -126,8 +126,7 @@ test("the token is sent in a header, and never appears in a URL, cookie or local
   assert.deepEqual(stored, { session: { "tallykeep-token": token }, local: {}, cookie: "" });
   assert.deepEqual(await page.context().cookies(), []);
   // After the token is removed, the page prompts for one again.
-  await page.getByRole("banner").getByRole("button", { name: "Token" }).click();
-  await page.getByRole("dialog", { name: "Token" }).getByRole("button", { name: "Remove the token" }).click();
+  await page.getByRole("button", { name: "Sign out" }).click();
   await page.getByRole("dialog", { name: "Token" }).filter({ hasText: "requires an API token" }).waitFor();
   assert.equal(await page.evaluate(() => sessionStorage.length), 0);
   assert.deepEqual(page.violations, []);
@@ -153,7 +152,7 @@ test("the page shows which scope a token lacks, and lets the user enter another 
   await page.goto(`${endpoint}/ui#/customer?identifier=user-3`);
   await page.getByRole("button", { name: "Reset…" }).click();
   await page.getByRole("dialog").getByRole("button", { name: "Reset" }).click();
-  await page.locator(".view .problem", { hasText: /token "reads alone" does not have the scope check/ }).waitFor();
+  await page.locator("dialog .problem", { hasText: /token "reads alone" does not have the scope check/ }).waitFor();
   await saveScreenshot(page, "token-refused-reset");
   assert.deepEqual(page.violations, []);
   await page.context().close();

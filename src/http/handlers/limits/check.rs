@@ -78,7 +78,7 @@ pub(crate) async fn check(
     let result = api.proposer.check(key, check.clone()).await;
     let mut is_guide = matches!(check.limits.own().map(|own| &own[..]), Some([limit]) if limit.is_basic_fixed_window());
     if let Ok(OperationResult { outcome: Outcome::Checked(decision), .. }) = &result {
-        tail::mark_would_deny(subject.as_mut_slice(), slice::from_ref(decision));
+        tail::record_decisions(subject.as_mut_slice(), slice::from_ref(decision));
         // The guide has no blocks, and its form could express neither their reason nor an endless wait.
         is_guide &= decision.limit_decision.reason != Some(DenialReason::Blocked);
     }

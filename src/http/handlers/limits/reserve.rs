@@ -166,7 +166,7 @@ impl AtomicRequest {
             }
             other => return Err(error::from_outcome(&other)),
         };
-        tail::mark_would_deny(&mut self.subjects, &decisions);
+        tail::record_decisions(&mut self.subjects, &decisions);
         let deciding = LimitDecision::strictest(&decisions, |decision| &decision.limit_decision);
         let deciding =
             deciding.ok_or_else(|| Error::internal("an atomic check has no decision"))?;

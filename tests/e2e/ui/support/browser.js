@@ -87,6 +87,15 @@ async function serveFromDisk(context) {
   });
 }
 
+export const press = (parent, name) => parent.getByRole("button", { name, exact: true }).click();
+
+/** Holds back the next request to `url`. Returns a function that waits for it, and returns its Playwright route. */
+export async function holdRequest(page, url) {
+  let held;
+  await page.route(url, (route) => (held ? route.fallback() : (held = route)));
+  return () => waitFor("the request is sent", () => held);
+}
+
 /** Saves a screenshot in target/ui for manual review. */
 export async function saveScreenshot(page, name) {
   mkdirSync(screenshots, { recursive: true });

@@ -122,6 +122,7 @@ mod tests {
             identifier: None,
             status,
             would_deny: false,
+            reason: None,
             duration_ms: 0.1,
             request_id: "r".into(),
         }

@@ -63,7 +63,7 @@ pub(crate) async fn should_rate_limit(
         let (rules, decisions) = decide_request(api, scope, key, &request, mode).await?;
         subjects.get_or_init(|| {
             let mut subjects = api.tail.capture_subjects(rules.checks().map(Some));
-            tail::mark_would_deny(&mut subjects, &decisions);
+            tail::record_decisions(&mut subjects, &decisions);
             subjects
         });
         Ok(rules.to_response(&decisions))

@@ -1,0 +1,74 @@
+// @ts-check
+/** The dialogs that create, change and delete the plans of a policy. */
+
+import { withQuery } from "../api.js";
+import { confirmChange, subject } from "../change.js";
+import { field, h, textInput } from "../dom.js";
+import { escapeText } from "../format.js";
+import { inputError, readName } from "../input.js";
+import { describeRate, toLimitKey } from "../limits.js";
+import { capField, changeFields, readCap, readChange } from "./limit-editor.js";
+import { policyPath } from "./policy-change.js";
+
+/** @typedef {{ name?: string, limits: Record<string, { overage: number | string }> }} Plan */
+/** @typedef {{ name: string | null, metered: boolean, windowMs: number, period: string, algorithm: string }} Limit */
+/** @typedef {{ binding: string, type: string, limits: Limit[], plans: Plan[] }} Policy */
+/** @typedef {(method: string, path: string, options?: object) => Promise<any>} Send */
+
+/** @type {(policy: Policy, name?: string) => string | undefined} */
+const serializePlan = ({ plans }, name) => JSON.stringify(plans.find((plan) => plan.name === name)?.limits);
+
+/**
+ * Opens the dialog that stores a plan. If `plan` has no name, the user creates one.
+ * @param {Policy} policy
+ * @param {Plan} plan the values with which the form starts
+ */
+export function editPlan(policy, plan) {
+  const isNew = plan.name === undefined;
+  const input = textInput("plan", plan.name, { required: true });
+  const groups = policy.limits.map((limit) => {
+    const change = plan.limits[toLimitKey(limit)] ?? {};
+    const legend = h("legend", {}, escapeText(describeRate(limit)));
+    const cap = limit.metered && capField(change);
+    return h("fieldset", { class: "limit", name: toLimitKey(limit) }, legend, changeFields(limit, change), cap);
+  });
+  confirmChange(isNew ? "Create a plan?" : "Change this plan?", isNew ? "Create" : "Change", plan.name, {
+    intro: [
+      isNew ? "A plan" : subject(plan.name),
+      " applies immediately to the customers who have it. An empty field keeps the value of the policy.",
+    ],
+    fields: [isNew && field("Name", input), ...groups],
+    /** @type {(send: Send, confirm?: boolean) => Promise<string>} */
+    async apply(send, confirm) {
+      const { binding } = policy;
+      const name = readName(input);
+      const changes = groups.map(({ name, elements }) => [name, { ...readChange(elements), ...readCap(elements) }]);
+      const limits = Object.fromEntries(changes.filter(([, change]) => JSON.stringify(change) !== "{}"));
+      // A plan has no revision, so the node would replace one that the user has not seen.
+      const stored = serializePlan(await send("GET", withQuery(policyPath(policy), { binding })), name);
+      if (isNew && stored) throw inputError("A plan with this name already exists.");
+      if (!isNew && stored !== serializePlan(policy, name)) {
+        throw inputError("This plan has changed meanwhile. Cancel this dialog to see the current version.");
+      }
+      await send("PUT", withQuery(policyPath(policy, "plans", name), { binding, confirm }), { body: { limits } });
+      return "The plan was saved.";
+    },
+  });
+}
+
+/**
+ * @param {Policy} policy
+ * @param {Plan} plan
+ */
+export function deletePlan(policy, { name }) {
+  confirmChange("Delete this plan?", "Delete", name, {
+    isDanger: true,
+    intro: [subject(name), " can be deleted only if it is no customer's current or pending plan."],
+    fields: [],
+    /** @param {Send} send */
+    async apply(send) {
+      const path = withQuery(policyPath(policy, "plans", name), { binding: policy.binding });
+      return (await send("DELETE", path)).existed ? "The plan was deleted." : "The plan had already been deleted.";
+    },
+  });
+}
