@@ -40,7 +40,7 @@ export function confirmChange(title, verb, name, { intro, fields, apply, isDange
   const [view, session] = [viewSignal(), sessionSignal()];
   const confirm = h("button", { type: "submit", class: isDanger ? "danger" : "main" }, verb);
   const cancel = button("Cancel", () => dialog.close());
-  const inputs = h("fieldset", { class: "stack" }, fields);
+  const inputs = h("div", { class: "stack" }, fields);
   const feedback = h("div", { class: "list", tabindex: "-1" });
   // A confirmation applies only to the input for which the node required it.
   const oninput = () => feedback.querySelector(".health") && fill(feedback);
@@ -79,7 +79,8 @@ export function confirmChange(title, verb, name, { intro, fields, apply, isDange
     }
     const owner = h("span", {}, name && [": ", subject(name)]);
     session.addEventListener("abort", () => owner.remove());
-    const heading = h("p", { class: "note" }, title.replace("?", ""), owner);
+    const dismiss = button("Dismiss", () => notice.remove(), "link");
+    const heading = h("p", { class: "note" }, title.replace("?", ""), owner, dismiss);
     const notice = showNotice(heading, h("p", {}, "Sending…"));
     notice.classList.add("pending");
     setPending(true);
@@ -109,7 +110,7 @@ export function confirmChange(title, verb, name, { intro, fields, apply, isDange
       notice.focus({ preventScroll: true });
     }
     // After these errors too, the node's state may differ from what the view shows.
-    if (!error || error.code === "unknown_outcome" || [404, 409, 412].includes(error.status)) reload();
+    if (!error || ["unknown_outcome", "revision_changed"].includes(error.code) || error.status === 404) reload();
   }
 
   open();

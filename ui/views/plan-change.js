@@ -1,11 +1,11 @@
 // @ts-check
 /** The dialogs that create, change and delete the plans of a policy. */
 
-import { withQuery } from "../api.js";
+import { toError, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
 import { field, h, textInput } from "../dom.js";
 import { escapeText } from "../format.js";
-import { inputError, readName } from "../input.js";
+import { readName } from "../input.js";
 import { describeRate, toLimitKey } from "../limits.js";
 import { capField, changeFields, readCap, readChange } from "./limit-editor.js";
 import { policyPath } from "./policy-change.js";
@@ -46,9 +46,9 @@ export function editPlan(policy, plan) {
       const limits = Object.fromEntries(changes.filter(([, change]) => JSON.stringify(change) !== "{}"));
       // A plan has no revision, so the node would replace one that the user has not seen.
       const stored = serializePlan(await send("GET", withQuery(policyPath(policy), { binding })), name);
-      if (isNew && stored) throw inputError("A plan with this name already exists.");
-      if (!isNew && stored !== serializePlan(policy, name)) {
-        throw inputError("This plan has changed meanwhile. Cancel this dialog to see the current version.");
+      if (stored !== (isNew ? undefined : serializePlan(policy, name))) {
+        const detail = isNew ? "A plan with this name already exists." : "Another user has changed this plan.";
+        throw toError({ title: "Conflict", code: "revision_changed", detail });
       }
       await send("PUT", withQuery(policyPath(policy, "plans", name), { binding, confirm }), { body: { limits } });
       return "The plan was saved.";

@@ -33,7 +33,9 @@ export function editPolicy(policy, bindings = [policy.binding]) {
       " that specify no limits.",
     ],
     fields: [isNew && field("Binding", binding), isNew && field("Type", type), limits],
-    async apply(send, confirm) {
+    async apply(send, isConfirmed) {
+      // The revision 0 replaces nothing. The node would ask to confirm a replacement before it reports the conflict.
+      const confirm = isConfirmed || policy.revision === 0;
       const path = withQuery(policyPath({ type: readName(type) }), { binding: binding.value, confirm });
       const options = { body: { limits: readLimits(limits) }, revision: policy.revision };
       await send("PUT", path, options).catch(explainConflict(isNew ? "This type already has a policy." : CHANGED));

@@ -143,7 +143,7 @@ test("no export, dialog or data outlives its token or its view", async (t) => {
 test("a block, credits and an outage's error are shown only while they hold", async (t) => {
   const customer = { type: "gone", identifier: "ann" };
   await call("PUT", "/admin/policies/gone", { limits: [TOKENS] });
-  await call("POST", "/grants", { ...customer, limit: "tokens", id: "pi_1", amount: 45 });
+  await call("POST", "/grants", { ...customer, identifier: "ben", limit: "tokens", id: "pi_1", amount: 45 });
   await call("POST", "/terms", { ...customer, block: {} });
   await call("POST", "/check", customer);
   const page = await signIn(t, "#/customer?identifier=ann");
@@ -152,9 +152,12 @@ test("a block, credits and an outage's error are shown only while they hold", as
   await press(page, "Unblock");
   await page.locator(".view .problem").waitFor();
   await page.getByText("Within all limits.").waitFor();
+  await call("POST", "/terms", { ...customer, block: { expiresTime: Date.now() + 2_000 } });
+  await page.reload();
+  await page.getByText("Within all limits.").waitFor();
 
   await call("DELETE", "/admin/policies/gone?confirm=true");
-  await page.reload();
+  await visit(page, "#/customer?identifier=ben");
   await page.getByText("Unusable credits.").waitFor();
   assert.doesNotMatch(await page.locator(".card").textContent(), /Within all limits|are left/);
 });

@@ -92,7 +92,10 @@ export const press = (parent, name) => parent.getByRole("button", { name, exact:
 /** Holds back the next request to `url`. Returns a function that waits for it, and returns its Playwright route. */
 export async function holdRequest(page, url) {
   let held;
-  await page.route(url, (route) => (held ? route.fallback() : (held = route)));
+  await page.route(url, (route) => {
+    if (held) return route.fallback();
+    held = route;
+  });
   return () => waitFor("the request is sent", () => held);
 }
 
