@@ -379,6 +379,7 @@ test("each customer setting, such as a plan or an override, can be set and remov
   await table("Terms").waitFor({ state: "detached" });
   // Each row of the history shows only the customer setting that changed.
   const latest = table("Timeline").locator("tbody tr").nth(1).locator("td");
+  await latest.first().waitFor();
   assert.deepEqual((await latest.allTextContents()).slice(1, 4), ["shop", "Terms", "No longer: Block: until removed"]);
   assert.deepEqual(page.violations, []);
   await page.context().close();

@@ -69,21 +69,20 @@ export async function openPage(browser, endpoint, hash = "", options = {}) {
       window.reportViolation(`policy: ${event.violatedDirective} ${event.blockedURI} ${event.sample}`);
     });
   });
-  if (process.env.TALLYKEEP_UI_FROM_DISK) await serveFromDisk(context);
+  if (process.env.TALLYKEEP_UI_FROM_DISK) await serveFromDisk(context, endpoint);
   await page.goto(`${endpoint}/ui${hash}`);
   return Object.assign(page, { violations });
 }
 
 /** Serves the UI's files from the working tree, so that edits need no rebuild. The headers come from a real node. */
-async function serveFromDisk(context) {
+async function serveFromDisk(context, endpoint) {
+  const { "content-length": _length, ...headers } = (await context.request.get(`${endpoint}/ui`)).headers();
   await context.route(/\/ui(\/|$|\?|#)/, async (route) => {
-    const { origin, pathname } = new URL(route.request().url());
-    const headers = Object.fromEntries((await fetch(`${origin}/ui`)).headers);
+    const { pathname } = new URL(route.request().url());
     const file = join(assets, pathname.replace(/^\/ui\/?/, "") || "index.html");
     if (!existsSync(file)) return route.continue();
-    delete headers["content-length"];
-    headers["content-type"] = `${TYPES[extname(file)]}; charset=utf-8`;
-    return route.fulfill({ status: 200, headers, body: await readFile(file) });
+    const type = `${TYPES[extname(file)]}; charset=utf-8`;
+    return route.fulfill({ status: 200, headers: { ...headers, "content-type": type }, body: await readFile(file) });
   });
 }
 
