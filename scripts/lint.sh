@@ -11,7 +11,10 @@ if conda_install lint actionlint=1.7.12 biome=2.4.10 cargo-deny=0.19.0 go-shfmt=
   shellcheck=0.11.0; then
   PATH=$tools/lint/bin:$PATH
 fi
-if conda_install typescript typescript=5.9.3; then PATH=$tools/typescript/bin:$PATH; fi
+if conda_install typescript typescript=5.9.3; then
+  # The package's own bin/tsc works only in an activated environment.
+  PATH=$tools/typescript/lib/node_modules/typescript/bin:$PATH:$tools/typescript/bin
+fi
 
 code=0
 run() {

@@ -40,11 +40,12 @@ export function confirmChange(title, verb, name, { intro, fields, apply, isDange
   const [view, session] = [viewSignal(), sessionSignal()];
   const confirm = h("button", { type: "submit", class: isDanger ? "danger" : "main" }, verb);
   const cancel = button("Cancel", () => dialog.close());
-  const inputs = h("div", { class: "stack" }, fields);
   const feedback = h("div", { class: "list", tabindex: "-1" });
-  // A confirmation applies only to the input for which the node required it.
+  // A confirmation applies only to the input for which the node required it. Buttons add and remove fields.
   const oninput = () => feedback.querySelector(".health") && fill(feedback);
-  const form = h("form", { onsubmit: submit, oninput }, inputs, feedback, actions(confirm, cancel));
+  const onclick = ({ target }) => target.matches("button") && oninput();
+  const inputs = h("div", { class: "stack", oninput, onclick }, fields);
+  const form = h("form", { onsubmit: submit }, inputs, feedback, actions(confirm, cancel));
   let dialog;
 
   function open() {

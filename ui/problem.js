@@ -34,8 +34,9 @@ const FIELD_NAMES = {
 /** Replaces the API's field names and timestamps in a message. Names in quotes are the user's, and are kept. */
 function reword(message) {
   const toName = (word) => (Object.hasOwn(FIELD_NAMES, word) ? FIELD_NAMES[word] : word);
-  const named = message.replace(/"[^"]*"|“[^”]*”|\w+(\.\w+)?/g, toName);
-  return named.replace(/(?<=in the future, but got )\d+/, (ms) => utcSecond(Number(ms)));
+  const named = message.replace(/"[^"]*"|“[^”]*”|pendingPlan\.time|\w+/g, toName);
+  const numbered = named.replace(/^limits\[(\d+)\](\.|: )/, (_, index) => `limit ${Number(index) + 1}: `);
+  return numbered.replace(/(?<=in the future, but got )\d+/, (ms) => utcSecond(Number(ms)));
 }
 
 function adviceFor({ status, code }) {

@@ -164,6 +164,20 @@ test("the policy editor creates, changes and deletes a policy, and rejects a con
   await other.context().close();
 });
 
+test("a confirmation applies only to the input for which the node required it", async () => {
+  const limits = [60_000, 3_600_000].map((windowMs) => ({ requests: 5, windowMs }));
+  await putPolicy(endpoint, "edited", { limits });
+  const page = await openPage(browser, endpoint, "#/policies/RATE_LIMITER/edited");
+  await press(page, "Change…");
+  await enterLimit(page, { Per: "2" });
+  await press(dialog(page), "Change");
+  await dialog(page).getByText("Confirmation needed.").waitFor();
+  await press(page.locator(".limit").first(), "Remove");
+  assert.equal(await page.getByRole("button", { name: "Confirm" }).count(), 0);
+  await fetch(`${endpoint}/admin/policies/edited`, { method: "DELETE" });
+  await page.context().close();
+});
+
 test("overriding a limit for one customer, or blocking that customer, affects no other customer", async () => {
   await putPolicy(endpoint, "api", { limits: { requests: 1, windowMs: 3_600_000 } });
   const page = await openPage(browser, endpoint);

@@ -153,7 +153,8 @@ test("a block, credits and an outage's error are shown only while they hold", as
   await page.locator(".view .problem").waitFor();
   await page.getByText("Within all limits.").waitFor();
   await call("POST", "/terms", { ...customer, block: { expiresTime: Date.now() + 2_000 } });
-  await page.reload();
+  await visit(page, "#/customer?identifier=ann&type=gone");
+  await page.notices.locator(".result").waitFor({ state: "detached" });
   await page.getByText("Within all limits.").waitFor();
 
   await call("DELETE", "/admin/policies/gone?confirm=true");
