@@ -33,7 +33,6 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use tallykeep_api_types::cluster::backup::{BackupManifest, File, SharedCopy};
-use tallykeep_machine::SINCE_0_4;
 use tallykeep_machine::audit::signers::load_signers;
 use tallykeep_raft::Node;
 use tallykeep_runtime::background::{self, blocking};
@@ -90,8 +89,6 @@ struct Status {
     collected: Option<Listing>,
     /// Since when this node has found no backup of the current period.
     missing_since: Option<Instant>,
-    /// SINCE_0_4: Until the switch, nodes of release 0.3 may write backups, which they do not sign.
-    accepts_unsigned: bool,
 }
 
 impl Backups {
@@ -240,7 +237,6 @@ impl Backups {
         let is_remote = self.is_remote().await;
         self.status.lock().is_remote = is_remote;
         self.store.create_dir().await?;
-        self.status.lock().accepts_unsigned = node.progress().borrow().version < SINCE_0_4;
         let own = self.list_until_newest_genuine(incarnation).await?;
         self.status.lock().newest_ms = own.verified.last().map(|newest| newest.time_ms);
         if !can_back_up(node) {
@@ -284,8 +280,7 @@ impl Backups {
     /// Returns the manifest of a backup, and the reason why it may be forged, if there is one.
     async fn read(&self, name: &Name) -> io::Result<(BackupManifest, Option<&'static str>)> {
         let (manifest, digests) = self.store.read(name).await?;
-        let is_exempt = digests.signature.is_empty() && self.status.lock().accepts_unsigned;
-        let doubt = self.tls.as_ref().filter(|_| !is_exempt).and_then(|tls| {
+        let doubt = self.tls.as_ref().and_then(|tls| {
             self.store.file(name).verify_signature(&tls.verifier(), &manifest, &digests).err()
         });
         Ok((manifest, doubt))

@@ -324,7 +324,7 @@ impl Terms {
         self
     }
 
-    /// Repeats each cap as the `overage` of an override, which is where programs that were written for 0.4 read it. A cap
+    /// Repeats each cap as the `overage` of an override, as responses and the usage log show it. A cap
     /// is not repeated in an override that has another expiry, because writing that override back would change the cap's.
     #[must_use]
     pub fn with_caps_in_overrides(mut self) -> Self {

@@ -88,7 +88,7 @@ impl Inner {
         let Members { nodes: members, standbys, .. } = self.members();
         let ready = self.ready().is_ok();
         let join = self.gate.state().report();
-        let took_over = Some(self.gate.state().record.has_taken_over());
+        let took_over = self.gate.state().record.has_taken_over();
         let steady = self.steady_time();
         let wall_ms = self.clock.wall_ms();
         let metrics = self.raft.metrics().borrow_watched().clone();
@@ -109,12 +109,12 @@ impl Inner {
                 .recent_waits()
                 .iter()
                 .min()
-                .map(|wait| wait.as_millis() as u64),
+                .map_or(0, |wait| wait.as_millis() as u64),
             is_stalled: self.supervisor_verdict().is_stalled,
             reaches: self.peers.participating_ids(),
             members,
             reported_addresses: self.addresses.all_self_reported(),
-            release: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            release: env!("CARGO_PKG_VERSION").to_owned(),
             version_max: self.settings.version_max,
             standbys,
             standby_lags_ms: self.standby_lags_ms(),
@@ -158,7 +158,7 @@ impl Inner {
             // An operator may stop a node before removing it.
             let last_status = status.clone().or_else(|| self.peers.last_status_of(member.id));
             tallykeep_api_types::Node {
-                took_over: last_status.and_then(|status| status.took_over),
+                took_over: last_status.map(|status| status.took_over),
                 lag_ms: lags_ms.get(&member.id).copied(),
                 member,
                 role: status.as_ref().map_or(Role::Unreachable, |status| status.role),
@@ -167,9 +167,9 @@ impl Inner {
                 ready: status.as_ref().is_some_and(|status| status.ready),
                 disk: status.as_ref().map(|status| status.disk),
                 disk_hangs: status.as_ref().map(|status| status.disk_hangs),
-                sync_wait_ms: status.as_ref().and_then(|status| status.sync_wait_ms),
+                sync_wait_ms: status.as_ref().map(|status| status.sync_wait_ms),
                 reaches: status.as_ref().map(|status| status.reaches.iter().copied().collect()),
-                release: status.as_ref().map(|status| status.release().to_owned()),
+                release: status.as_ref().map(|status| status.release.clone()),
                 version_max: status.as_ref().map(|status| status.version_max),
                 starts: known.map(|known| known.starts),
                 committed: known.map(|known| known.committed),

@@ -668,7 +668,9 @@ pub struct Activity {
     pub nodes: Vec<NodeChecks>,
     /// The nodes whose checks and denials are missing. The response is complete only if this list is empty.
     pub missing_nodes: Vec<u64>,
-    /// Whether the other nodes were not asked, because the cluster has not switched to release 0.5 yet.
+    /// Always false.
+    // SINCE_0_6: The command of 0.5 requires the field.
+    #[serde(default)]
     pub upgrading: bool,
     /// The time since which the denials in `limiters` are counted, in ms since the Unix epoch.
     pub since_time: u64,

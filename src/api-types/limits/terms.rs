@@ -55,11 +55,9 @@ pub struct IdentifierTerms {
 }
 
 impl IdentifierTerms {
-    /// Lists each cap both in `caps` and in `overrides`, whichever way it is stored. Unless `has_separate_caps`, a cap is
-    /// still removed with its override, and is therefore listed only there.
-    pub fn new(identifier: String, terms: Terms, has_separate_caps: bool) -> Self {
-        let terms = if has_separate_caps { terms.with_separate_caps() } else { terms };
-        Self { identifier, terms: terms.with_caps_in_overrides() }
+    /// Lists each cap both in `caps` and in `overrides`, whichever way it is stored.
+    pub fn new(identifier: String, terms: Terms) -> Self {
+        Self { identifier, terms: terms.with_separate_caps().with_caps_in_overrides() }
     }
 }
 

@@ -93,7 +93,7 @@ pub struct Args {
 }
 
 impl Args {
-    /// Removes the errors that the operator has accepted. Nodes of 0.4 would reject a field for this in the request.
+    /// Removes the errors that the operator has accepted.
     fn remove_accepted(&self, errors: &mut Vec<String>) {
         errors.retain(|error| !(self.accept_missing && error.starts_with(MISSING_FILES)));
     }

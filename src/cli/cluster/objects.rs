@@ -11,10 +11,8 @@ use tallykeep_api_types::{
 };
 use tallykeep_client::{Client, Request, Response};
 use tallykeep_primitives::bounds::{OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
-use tallykeep_primitives::error::Code;
 
 use crate::bounds::COMMAND_CELL_COLUMNS;
-use crate::error::format_error;
 use crate::nodes::Nodes;
 use crate::pages::Pages;
 use crate::target::parse_segment;
@@ -232,55 +230,19 @@ impl Context {
     async fn print_top_limiters(&self, binding: Option<String>, limit: u64) -> Result<(), Error> {
         let request = Request::get(["admin", "activity"])
             .parameter("limit", limit)
-            .parameters([("binding", binding.clone())]);
-        let activity = match self.client.call(&request).await?.json::<Activity>() {
-            Ok(activity) => Some(activity),
-            // A node of 0.4 does not have the route.
-            Err(error) if error.code() == Some(Code::NotFound.as_str()) => None,
-            Err(error) => return Err(error.into()),
-        };
-        let top = match activity {
-            Some(Activity { upgrading: false, missing_nodes, since_time, limiters, .. }) => {
-                for node in missing_nodes {
-                    errln!("tallykeep: node {node} did not respond, so its denials are missing");
-                }
-                TopLimiters { node: None, since_time, limiters }
-            }
-            _ => self.sum_top_limiters(binding, limit).await?,
-        };
+            .parameters([("binding", binding)]);
+        let Activity { missing_nodes, since_time, limiters, .. } =
+            self.client.call(&request).await?.json()?;
+        for node in missing_nodes {
+            errln!("tallykeep: node {node} did not respond, so its denials are missing");
+        }
+        let top = TopLimiters { node: None, since_time, limiters };
         let text = match self.as_json {
             true => to_json(&top) + "\n",
             false => format_top_limiters(top.since_time, &top.limiters),
         };
         terminal::print(text.as_bytes())?;
         Ok(())
-    }
-
-    /// Sums the denial counts of the endpoints, because nodes do not ask each other before `SINCE_0_5`.
-    async fn sum_top_limiters(
-        &self,
-        binding: Option<String>,
-        limit: u64,
-    ) -> Result<TopLimiters, Error> {
-        let top = Request::get(["admin", "limiters", "top"])
-            .parameter("limit", TOP_LIMIT_MAX)
-            .parameters([("binding", binding)]);
-        let mut tops = Vec::new();
-        for (node, client) in self.client.nodes() {
-            match client.call(&top).await {
-                Ok(response) => tops.push(response.json::<TopLimiters>()?),
-                Err(error) => errln!("tallykeep: skipping {node}: {}", format_error(&error)),
-            }
-        }
-        let Some(since_time) = tops.iter().map(|top| top.since_time).min() else {
-            return Err(Error::Cluster("no node responded".to_owned()));
-        };
-        errln!(
-            "tallykeep: until the cluster switches to 0.5, only the endpoints' denials are counted"
-        );
-        let limiters = tops.into_iter().flat_map(|top| top.limiters);
-        let limiters = TopLimiter::merge(limiters, usize::try_from(limit).unwrap_or(usize::MAX));
-        Ok(TopLimiters { node: None, since_time, limiters })
     }
 }
 

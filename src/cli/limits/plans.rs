@@ -69,7 +69,6 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let body = to_json(&NewPlan { limits: collect_changes(changes)? });
             let put = Request::put(["admin", "policies", &r#type, "plans", &name], body);
             if flags.dry_run {
-                // SINCE_0_4: a node of 0.3 rejects this unknown parameter, so it never applies a dry run.
                 let tried: StoreResponse = context.call(put.parameter("dryRun", true)).await?;
                 print_value(&tried, context.as_json, "");
                 context.finish_dry_run(tried.confirmation_reasons, flags.yes)?;

@@ -250,13 +250,8 @@ impl Context {
         reasons: Option<Vec<String>>,
         is_confirmed: bool,
     ) -> Result<(), Error> {
-        // SINCE_0_4: later nodes always send the list.
-        if reasons.is_none() {
-            errln!(
-                "warning: the node runs 0.3, which does not report whether a change needs --yes"
-            );
-        }
-        let reasons = reasons.unwrap_or_default();
+        let incomplete = "the response has no confirmationReasons: upgrade the cluster";
+        let reasons = reasons.ok_or_else(|| Error::Cluster(incomplete.to_owned()))?;
         self.print_reasons(&reasons);
         errln!("dry run: nothing was changed");
         if !reasons.is_empty() && !is_confirmed {

@@ -207,7 +207,8 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
     match rejection {
         Rejection::ClockDiffers => Code::ClockDiffers.into(),
         Rejection::CostExceedsLimit => Code::CostExceedsLimit.into(),
-        Rejection::TermsFull => Code::TermsFull.into(),
+        // Only command versions that no node serves have this ceiling.
+        Rejection::TermsFull => Code::NotYetSupported.into(),
         Rejection::PlanInUse => Code::PlanInUse.into(),
         Rejection::PlansFull => full(Code::PlansFull, PLANS_MAX as u64, "plans of this policy"),
         Rejection::UnknownPlan => Code::UnknownPlan.into(),

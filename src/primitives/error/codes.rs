@@ -111,7 +111,6 @@ codes! {
         "the reservation is already settled; nothing was changed";
     RetentionLocked = 409, "retention_locked", "the retention is locked: it can only be lengthened";
     StandbyMismatch = 409, "standby_mismatch", "the change would give a standby's place to a voter, or a voter's place to a standby";
-    TermsFull = 409, "terms_full", "a million identifiers have terms, which is the maximum until the upgrade to 0.4 is complete";
     TokenExists = 409, "token_exists", "an active token has this name",
         "an active token has this name: revoke it first, or choose another name";
     TokenUsed = 409, "token_used", "another machine has used this join token, or it predates a restore or a new CA",

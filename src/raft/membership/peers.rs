@@ -46,7 +46,8 @@ const CLOCKS_AGE_MAX: Duration = Duration::from_secs(2);
 /// The maximum age of the statuses in `/admin/cluster`.
 const STATUSES_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// A node's status, as reported by that node.
+/// A node's status, as reported by that node. Fields that were added later have defaults, so that the `version_max` of
+/// any release can be read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The node's id.
@@ -72,9 +73,8 @@ pub struct Status {
     /// Whether the node's log has been waiting for an fsync for seconds.
     pub disk_hangs: bool,
     /// How long each of the node's most recent writes has at least waited for its disk, in ms.
-    // SINCE_0_5: The field is optional only because 0.4.0 does not send it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sync_wait_ms: Option<u64>,
+    #[serde(default)]
+    pub sync_wait_ms: u64,
     /// Whether the node is the leader, and its log has made no progress for some time.
     pub is_stalled: bool,
     /// The peers that reply to the node, and that could vote for it and store its entries.
@@ -84,9 +84,8 @@ pub struct Status {
     /// The addresses that other nodes have reported to the node.
     pub reported_addresses: BTreeMap<u64, NodeAddress>,
     /// The version of tallykeep that the node runs.
-    // SINCE_0_4: The field is optional only because 0.3.0 does not send it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub release: Option<String>,
+    #[serde(default)]
+    pub release: String,
     /// The newest command version that the node supports.
     pub version_max: u8,
     /// The ids of the `members` that are standbys.
@@ -102,18 +101,11 @@ pub struct Status {
     /// What the node remembers about the disk and processes of the peer that requested this status.
     pub memory: PeerRecord,
     /// Whether the node has taken over with `recover`.
-    // SINCE_0_4: The field is optional only because 0.3.0 does not send it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub took_over: Option<bool>,
+    #[serde(default)]
+    pub took_over: bool,
 }
 
 impl Status {
-    /// Returns the version of tallykeep that the node runs.
-    pub(crate) fn release(&self) -> &str {
-        // SINCE_0_4: Every later release names itself.
-        self.release.as_deref().unwrap_or("0.3.0")
-    }
-
     /// Whether this node is fit to lead: its disk has enough space.
     pub(crate) fn can_lead(&self) -> bool {
         self.disk.has_enough_space()
@@ -421,7 +413,7 @@ impl Peers {
         let peers = self.peers.lock();
         let statuses = peers.values().filter(|peer| !peer.is_lost).flat_map(|peer| &peer.status);
         let voters = statuses.filter(|status| status.role != Role::Standby);
-        Duration::from_millis(voters.filter_map(|status| status.sync_wait_ms).max().unwrap_or(0))
+        Duration::from_millis(voters.map(|status| status.sync_wait_ms).max().unwrap_or(0))
     }
 
     /// Returns the last status of each peer whose latest status request succeeded.
@@ -532,13 +524,13 @@ pub(crate) mod tests {
             steady: SteadyTime::default(),
             disk: Disk::Ample,
             disk_hangs: false,
-            sync_wait_ms: None,
+            sync_wait_ms: 0,
             is_stalled: false,
             reaches: BTreeSet::new(),
             members: BTreeMap::new(),
             reported_addresses: BTreeMap::new(),
-            release: None,
-            took_over: None,
+            release: "0.6.0".to_owned(),
+            took_over: false,
             version_max: tallykeep_machine::VERSION_MIN,
             standbys: BTreeSet::new(),
             standby_lags_ms: BTreeMap::new(),

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::soft::field;
-use crate::support::{Api, Setup, TestCluster, run};
+use crate::support::{Api, TestCluster, run};
 
 /// Returns each node's id with its allowed and denied checks, the missing nodes, and each ranked identifier with its
 /// denials.
@@ -66,20 +66,4 @@ async fn every_node_counts_all_kinds_of_checks_on_all_reachable_nodes() {
     let restarted = api.get_json(3, "/admin/activity").await["nodes"][2].clone();
     assert_eq!((&restarted["node"], &restarted["denied"]), (&json!(3), &json!(0)));
     assert!(restarted["startTime"].as_u64().unwrap() > first_start, "{restarted}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn activity_is_partial_before_the_upgrade_and_the_command_sums_its_endpoints() {
-    let cluster = TestCluster::start_as(Setup::with("version_max = 3")).await;
-    let api = cluster.api();
-    for node in api.ids() {
-        api.check(node, "acme", 0, 60_000).await.assert_denied(0);
-    }
-    let expected = json!({"nodes": [[2, 0, 1]], "missing": [1, 3], "upgrading": true,
-        "limiters": [["acme", 1]]});
-    assert_eq!(summarize(api, 2).await, expected);
-    let arguments = ["objects", "top", "--endpoint", api.url(1), "--endpoint", api.url(2)];
-    let (code, stdout, stderr) = run(&arguments).output().await;
-    assert!(code == Some(0) && stdout.contains("\n2 "), "{stdout}{stderr}");
-    assert!(stderr.contains("only the endpoints' denials are counted"), "{stderr}");
 }

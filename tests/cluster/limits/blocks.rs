@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::billing::post;
-use crate::support::{Api, Response, Setup, TestCluster, wait_until};
+use crate::support::{Api, Response, TestCluster, wait_until};
 
 /// Returns the denial's reason, if any, for each way to send a check with its own limit.
 async fn collect_reasons(api: &Api, identifier: &str) -> Vec<Value> {
@@ -73,16 +73,6 @@ async fn block_stops_a_queued_job_whose_reservation_has_its_own_limits() {
     .await;
     cluster.command_ok("terms block api acme").await;
     api.post(1, &format!("{path}/confirm"), "{}").await.assert_denied_permanently();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn block_without_a_policy_is_rejected_until_the_cluster_has_switched() {
-    let cluster = TestCluster::start_as(Setup::single("version_max = 3")).await;
-    let api = cluster.api();
-    post(api, "/terms", json!({"block": {}})).await.problem(503, "not_yet_supported");
-    cluster.command_ok("policy put api 5/1h").await;
-    cluster.command_ok("terms block api acme").await;
-    assert_eq!(collect_reasons(api, "acme").await, [const { Value::Null }; 7]);
 }
 
 /// Addresses as logs show them, each with the identifier that the middleware counts.

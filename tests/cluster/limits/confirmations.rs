@@ -1,6 +1,5 @@
 //! Tests which changes of policies and plans need a confirmation, and that a dry run reports the same reasons.
 
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::billing::post;
@@ -85,11 +84,6 @@ async fn lowering_or_removing_an_allowance_of_a_policy_in_use_needs_a_confirmati
     }
     let parts = ["of 5/1h", "of tokens=100/", "stranded", "lose its cap", "to images=4/"];
     assert_needs_confirmation(&cluster, "policy put api images=4/year,metered", &parts).await;
-
-    // SINCE_0_4: the command of 0.3 sends an unconfirmed dry run even with `--yes`, and stops if that fails.
-    let unmetered = r#"{"limits":{"requests":1,"windowMs":1000}}"#;
-    let response = api.send(Method::PUT, 1, "/admin/policies/api?dryRun=true", unmetered).await;
-    assert_eq!(response.status, 200);
 
     for tokens in ["200/month,metered", "50/month,metered --yes", "50/month,metered"] {
         apply_after_dry_run(&cluster, &put(&format!("1/1h tokens={tokens}"))).await;

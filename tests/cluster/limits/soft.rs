@@ -158,7 +158,7 @@ async fn customers_cap_and_allowance_are_changed_independently() {
         let terms = cluster.api().get_json(1, "/terms?type=api&identifier=u").await;
         let own_cap = json!((cap != 20).then_some(cap));
         assert_eq!(terms["caps"]["tokens"]["overage"], own_cap, "{command}");
-        // Programs that were written for 0.4 read the cap from the override, and may write it back with that expiry.
+        // A program may write the override back, which must not give its expiry to the cap.
         let repeated = if command.contains("--expires-in") { json!(null) } else { own_cap };
         assert_eq!(terms["overrides"]["tokens"]["overage"], repeated, "{command}");
     }
@@ -171,22 +171,15 @@ async fn customers_cap_and_allowance_are_changed_independently() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cap_in_a_policy_a_plan_or_an_override_of_0_4_is_not_lost_without_a_confirmation() {
-    let cluster = TestCluster::start_as(Setup::single("version_max = 3")).await;
+async fn cap_in_a_policy_or_a_plan_is_not_lost_without_a_confirmation() {
+    let cluster = TestCluster::start_single().await;
     cluster.command_ok("policy put api tokens=10/year,metered,soft,overage=20").await;
     cluster.command_ok("plans put api pro tokens=100,overage=50").await;
     cluster.command_ok("terms plan api u pro").await;
-    // Such a cap is removed with its override, so it must not appear as a term of its own.
-    let printed = cluster.command_ok("terms override api other tokens=200,overage=7").await;
-    assert!(printed.contains("tokens=200,overage=7 until removed"), "{printed}");
-    cluster.command_ok("terms override api u tokens=200").await;
     for (command, loss) in [
         ("policy put api tokens=10/year,metered,soft", "its cap"),
         ("plans put api pro tokens=100,soft", "its cap"),
         ("plans put api pro tokens=100,overage=5", "its choice of soft or hard"),
-        ("terms override api u tokens=overage=5", "its allowance"),
-        ("terms override api u tokens=overage=9 --expires-in 1h", "its cap when"),
-        ("terms override api u tokens=300", "its cap"),
     ] {
         let arguments = command.split(' ').chain(["--endpoint", cluster.api().url(1)]);
         let (code, _, stderr) = run(&Vec::from_iter(arguments)).output().await;

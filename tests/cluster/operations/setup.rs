@@ -799,7 +799,7 @@ async fn init_restores_a_cluster_from_the_sample_backup_of_each_release() {
         let dir = host.path("recovery").display().to_string();
         let key = format!("--recovery-file {dir}/recovery.toml");
         let mut init = format!("init --restore {dir}/backup.tar --successor {key}");
-        // SINCE_0_4: Release 0.3 does not sign its backups.
+        // Release 0.3 does not sign its backups.
         if release.ends_with("0.3.0") {
             assert_fails(host.start(&init), "--accept-unverified").await;
             init += " --accept-unverified";

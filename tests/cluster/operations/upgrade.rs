@@ -4,7 +4,6 @@
 //! These tests simulate an older build with the `version_max` setting, which makes a node reject
 //! commands of later versions. `tests/e2e/upgrade` uses the real previous release.
 
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::support::{Load, Setup, TestCluster, run, wait_until};
@@ -16,8 +15,6 @@ const REQUESTS_PER_STEP: u64 = 500;
 /// This setting makes a node behave like an older build.
 const OLD: &str = "version_max = 2";
 const NEW: &str = "version_max = 3";
-/// A limit that needs version 3.
-const CAPPED: &str = "tokens=10/month,metered,soft,overage=5";
 
 /// Waits until every active node reports that the cluster's command version is `version`.
 async fn wait_for_version(cluster: &TestCluster, version: u64) {
@@ -111,91 +108,13 @@ async fn node_too_old_for_the_cluster_version_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cap_is_rejected_and_changes_nothing_until_the_cluster_has_switched() {
-    let mut cluster = TestCluster::start_as(Setup::single(OLD)).await;
-    let api = cluster.api().clone();
-    let mut limit =
-        json!({"name": "tokens", "requests": 10, "period": "month", "metered": true, "soft": true});
-    api.put(1, "/admin/policies/api", &json!({"limits": [limit]})).await;
-    let before = api.get_json(1, "/admin/policies").await;
-
-    limit["overage"] = json!(5);
-    let changes = json!({"tokens": {"overage": 5}});
-    let domains = |dry_run: bool| {
-        let policy = json!({"type": "web/user", "limits": [limit]});
-        json!({"domains": ["web"], "policies": [policy], "dryRun": dry_run})
-    };
-    let requests = [
-        (Method::PUT, "/admin/policies/api?dryRun=true", json!({"limits": [limit]})),
-        (Method::PUT, "/admin/policies/api", json!({"limits": [limit]})),
-        (Method::PUT, "/admin/policies/api/plans/pro", json!({"limits": changes})),
-        (
-            Method::POST,
-            "/terms",
-            json!({"type": "api", "identifier": "acme", "overrides": changes}),
-        ),
-        (Method::POST, "/admin/policies", domains(true)),
-        (Method::POST, "/admin/policies", domains(false)),
-    ];
-    for (method, path, body) in requests.clone() {
-        api.send(method, 1, path, body.to_string()).await.problem(503, "not_yet_supported");
-    }
-    // A command that retried until its timeout would exit with 3.
-    let put = ["policy", "put", "api", CAPPED, "--endpoint", api.url(1)];
-    let (code, _, stderr) = run(&put).output().await;
-    assert!(code == Some(4) && stderr.contains("version_max"), "{code:?}: {stderr}");
-    assert_eq!(api.get_json(1, "/admin/policies").await, before);
-    assert!(is_admitted(&cluster, "acme", 16).await);
-
-    restart_as(&mut cluster, 1, OLD, NEW).await;
-    for (method, path, body) in requests {
-        let response = api.send(method, 1, path, body.to_string()).await;
-        assert_eq!(response.status, 200, "{path}: {}", response.text());
-    }
-    assert_cap_holds(&cluster).await;
-    // The overage from before the upgrade counts towards the cap.
-    let (code, stdout, _) =
-        run(&["check", "acme", "--type", "api", "--endpoint", api.url(1)]).output().await;
-    assert!(code == Some(1) && stdout.contains("0 (overage 6 of 5)"), "{code:?}: {stdout}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_cluster_enforces_a_cap_from_its_configuration_file() {
-    let setup = Setup { tokens: true, ..Setup::with(&format_capped_policy()) };
-    assert_cap_holds(&TestCluster::start_as(setup).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_cluster_says_that_a_cap_in_its_configuration_file_waits_for_the_upgrade() {
-    let mut cluster =
-        TestCluster::prepare(Setup::single(&format!("{OLD}\n{}", format_capped_policy())));
-    let reason = "the policies in this node's file need a newer command version";
-    cluster.restart(1);
-    wait_until("the node logs the reason", async || {
-        let log = cluster.log(1);
-        if log.contains(reason) { Ok(()) } else { Err(log) }
-    })
-    .await;
-    let (code, report, _) = run(&["status", "--endpoint", cluster.api().url(1)]).output().await;
-    assert!(code == Some(1) && report.contains(reason), "{code:?}: {report}");
-
-    restart_as(&mut cluster, 1, OLD, NEW).await;
-    assert_cap_holds(&cluster).await;
-}
-
-/// Returns the setting that gives the type `api` the limit [`CAPPED`].
-fn format_capped_policy() -> String {
-    format!(r#"policies = [{{ type = "api", limits = ["{CAPPED}"] }}]"#)
-}
-
-/// Asserts that a new customer can spend the allowance and the cap of [`CAPPED`], and no more.
-async fn assert_cap_holds(cluster: &TestCluster) {
-    assert!(!is_admitted(cluster, "globex", 16).await);
-    assert!(is_admitted(cluster, "globex", 15).await);
-}
-
-async fn is_admitted(cluster: &TestCluster, identifier: &str, cost: u64) -> bool {
-    let check = json!({"type": "api", "identifier": identifier, "cost": cost});
-    let decision = cluster.api().post(1, "/check", check.to_string()).await.json();
-    decision["allowed"].as_bool().unwrap_or_else(|| panic!("{decision}"))
+    let policies =
+        r#"policies = [{ type = "api", limits = ["tokens=10/month,metered,soft,overage=5"] }]"#;
+    let cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::with(policies) }).await;
+    for (cost, is_allowed) in [(16, false), (15, true)] {
+        let check = json!({"type": "api", "identifier": "acme", "cost": cost});
+        let decision = cluster.api().post(1, "/check", check.to_string()).await.json();
+        assert_eq!(decision["allowed"], is_allowed, "{decision}");
+    }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::error::{Error, NOT_YET_SUPPORTED};
+use crate::error::Error;
 use crate::limits::fallback::Fallback;
 use crate::limits::limiter::{Decision, Reason};
 use crate::limits::renewal;
@@ -101,8 +101,6 @@ pub(crate) async fn renew_or_readmit(
     };
     let now_ms = calls.local.now_ms();
     let denial = denial.or_else(|error| match error.code() {
-        // SINCE_0_4: an older cluster has no `/confirm`.
-        Some("not_found" | NOT_YET_SUPPORTED) => Ok(Decision::deny(now_ms)),
         Some("cost_exceeds_limit" | "unknown_limit") => {
             calls.local.warn_of_cost(&[], &error);
             Ok(Decision::deny_forever(Reason::RateLimited, now_ms))

@@ -50,7 +50,7 @@ impl UnacknowledgedReservation {
         if let Some(id) = expired {
             drop(Reservation::new(calls, Location::Cluster(id.to_owned())));
         }
-        // SINCE_0_4: an older cluster does not name an expired reservation.
+        // The cluster names no reservation whose record it has dropped, so that charge cannot be undone.
         let is_charged = |error: &Error| {
             has_expired(error) && expired.is_none() && self.item["onExpiry"] == "charge"
         };

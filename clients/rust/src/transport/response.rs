@@ -92,7 +92,7 @@ impl Response {
         self.parse_body::<Reserved>().ok()?.reservation
     }
 
-    /// Returns the names in the cost of a rejected commit that it may not have. A node of 0.4.0 lists none.
+    /// Returns the names in the cost of a rejected commit that it may not have.
     pub(crate) fn unknown_limits(&self) -> Vec<String> {
         let mut problem: Value = self.parse_body().unwrap_or_default();
         let names = problem.get_mut("unknownLimits").map(Value::take).unwrap_or_default();

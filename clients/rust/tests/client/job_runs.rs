@@ -36,8 +36,6 @@ async fn job_run_is_denied_with_a_retry_time_if_the_cluster_cannot_confirm_it_no
         (Fallback::Local, vec![EXPIRED, OUTAGE]),
         (Fallback::Deny, vec![OUTAGE]),
         (Fallback::Deny, vec![EXPIRED, OUTAGE]),
-        (Fallback::Allow, vec![EXPIRED, (503, "not_yet_supported")]),
-        (Fallback::Allow, vec![EXPIRED, (404, "not_found")]),
         (Fallback::Allow, vec![EXPIRED, (507, "reservations_full")]),
         (Fallback::Allow, vec![SETTLED, OUTAGE]),
     ] {
@@ -94,7 +92,7 @@ async fn confirm_reports_a_reservation_that_was_committed_as_failed_as_released(
 
 #[tokio::test]
 async fn running_job_keeps_confirming_its_reservation_after_a_denial() {
-    let replies = vec![OUTAGE, EXPIRED, (503, "not_yet_supported"), EXPIRED, ACTIVE];
+    let replies = vec![OUTAGE, EXPIRED, (507, "reservations_full"), EXPIRED, ACTIVE];
     let (node, client) = start(Fallback::Allow, replies).await;
     let _job_run = client.reservation("job").confirm().await.unwrap();
     wait_for("the confirmation is repeated", async || node.requests().len() == 5).await;

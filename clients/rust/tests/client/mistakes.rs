@@ -140,7 +140,7 @@ async fn check_that_can_never_be_allowed_logs_its_type_and_the_reason_once() {
     let builders =
         [cluster.builder().timeout(LONG), offline.clone(), offline.fallback(Fallback::Allow)];
     for (at, builder) in builders.into_iter().enumerate() {
-        // A node words the reason itself, and one of 0.4.0 does not name the limit.
+        // A node words the reason itself.
         let exceeds =
             if at == 0 { "exceeds" } else { r#"100 exceeds the limit "minute", which allows 60"# };
         let costs = [
@@ -201,7 +201,6 @@ async fn rejected_commit_is_resent_without_the_unknown_limits_even_after_an_outa
     let cases = [
         ("one unknown", "unknown_limit", json!(["b"]), json!({"a": 3})),
         ("all unknown", "unknown_limit", json!(["a", "b"]), Value::Null),
-        ("old node", "unknown_limit", Value::Null, Value::Null),
         ("invalid", "invalid_field", Value::Null, Value::Null),
     ];
     // The cases run concurrently, because each waits for two resends.

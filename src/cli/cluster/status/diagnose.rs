@@ -104,10 +104,7 @@ impl<'a> MemberState<'a> {
         let clusters = probe.into_iter().chain(probes).filter_map(Probe::cluster_status);
         let mut statuses = clusters.filter_map(|status| find_node(status, member.id));
         let lag_ms = statuses.clone().filter_map(|node| node.lag_ms).max();
-        // SINCE_0_4: A node of 0.3.0 reports only its own release, and not in its list of nodes.
-        let own_release = probe.and_then(Probe::release);
-        let release =
-            own_release.or_else(|| statuses.clone().find_map(|node| node.release.as_deref()));
+        let release = statuses.clone().find_map(|node| node.release.as_deref());
         let status = statuses.find(|node| node.role != Role::Unreachable);
         Self { member, probe, status, lag_ms, release }
     }

@@ -16,7 +16,7 @@ fn healthy(count: u64) -> Vec<Probe> {
     let node = |id: u64| {
         json!({"id": id, "voter": true, "http": format!("n{id}:7001"), "peer": format!("n{id}:7101"),
             "role": if id == 1 { "leader" } else { "follower" }, "applied": 40, "ready": true,
-            "disk": "ample", "versionMax": 2})
+            "disk": "ample", "release": "0.1.0", "versionMax": 2})
     };
     let probe = |id: u64| {
         let cluster = json!({"id": id, "leader": 1, "term": 3, "version": 2, "removed": false,
@@ -344,7 +344,7 @@ fn status_warns_about_backups_only_if_no_node_schedules_them() {
 #[test]
 fn status_warns_and_lists_the_nodes_by_version_if_they_run_different_versions() {
     let mut probes = healthy(3);
-    cluster(&mut probes, 1).release = "0.2.0".into();
+    cluster(&mut probes, 1).status.nodes[0].release = Some("0.2.0".into());
     for awaited in [2, 3] {
         let message = format!("the switch waits for node {awaited}");
         let finding = FindingKind::UpgradeUnfinished.to_finding(None, message);
@@ -352,18 +352,4 @@ fn status_warns_and_lists_the_nodes_by_version_if_they_run_different_versions() 
     }
     let line = "warning: the nodes run different versions (0.1.0 on nodes 2, 3; 0.2.0 on node 1)";
     assert_report(&probes, 0, &[line, CAN_LOSE_A_NODE]);
-}
-
-#[test]
-fn status_shows_a_release_only_if_the_node_or_a_peer_reports_it() {
-    let releases = |probes: &[Probe]| {
-        let rows = diagnose(probes, CONTEXT).nodes;
-        json!(rows.into_iter().map(|row| row.release).collect::<Vec<_>>())
-    };
-    let mut probes = healthy(3);
-    cluster(&mut probes, 1).release = "0.3.0".into();
-    cluster(&mut probes, 2).release = "0.4.0".into();
-    node_seen_by(&mut probes, 3, 2).release = Some("0.4.1".into());
-    assert_eq!(releases(&probes[..1]), json!(["0.3.0", null, null]));
-    assert_eq!(releases(&probes[..2]), json!(["0.3.0", "0.4.0", "0.4.1"]));
 }

@@ -316,7 +316,7 @@ async fn redact_archived(
         }
         search.errors.truncate(ERRORS_MAX);
     }
-    // The command of 0.4 fails on these messages too, whereas it would ignore a new field.
+    // These are errors too, so that no caller can overlook them. `redact --accept-missing` recognizes the prefix.
     let missing = search.missing.iter().map(|title| format!("{MISSING_FILES}{title}"));
     tally.total.archive_errors = search.errors.into_iter().chain(missing).collect();
     Ok(())

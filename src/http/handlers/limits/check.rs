@@ -14,7 +14,7 @@ use tallykeep_api_types as api;
 use tallykeep_api_types::SuccessResponse;
 use tallykeep_machine::{
     Charge, Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome,
-    Refund, RefundScope, Rejection, Reset, SINCE_0_5, SINCE_0_6,
+    Refund, RefundScope, Rejection, Reset, SINCE_0_6,
 };
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::TIME_MS_MAX;
@@ -251,9 +251,7 @@ pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check
         (Some(limits), Some(type_)) if is_strict && scope.version >= SINCE_0_6 => {
             CheckLimits::OwnUnlessMetered(limits, type_.into())
         }
-        (Some(limits), Some(type_))
-            if scope.version >= SINCE_0_5 && object.find_type(&identifier) != Some(&type_) =>
-        {
+        (Some(limits), Some(type_)) if object.find_type(&identifier) != Some(&type_) => {
             CheckLimits::OwnWithType(limits, type_.into())
         }
         (Some(limits), _) => CheckLimits::Own(limits),

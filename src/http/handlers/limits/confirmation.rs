@@ -153,13 +153,10 @@ pub(super) fn list_shortened_caps(old: &Terms, new: &Terms) -> Vec<String> {
 
 /// Lists the caps that a plan would lose without stating so, and the values that setting a cap would discard, because a plan
 /// is replaced as a whole.
-///
-/// SINCE_0_5: Until the switch, this also applies to overrides.
-pub(super) fn list_cap_losses(before: &LimitChanges, after: &LimitChanges) -> Vec<String> {
+fn list_cap_losses(before: &LimitChanges, after: &LimitChanges) -> Vec<String> {
     let mut losses = Vec::new();
     for (key, new) in after {
         let Some(old) = before.get(key) else { continue };
-        let had_cap = matches!(old.overage, Some(OverageCap(Some(_))));
         let mut lost = Vec::new();
         if new.overage.is_some() {
             if old.requests.is_some() && new.requests.is_none() {
@@ -168,10 +165,7 @@ pub(super) fn list_cap_losses(before: &LimitChanges, after: &LimitChanges) -> Ve
             if old.soft.is_some() && new.soft.is_none() {
                 lost.push("its choice of soft or hard");
             }
-            if had_cap && old.expires_time.is_none() && new.expires_time.is_some() {
-                lost.push("its cap when the new override expires");
-            }
-        } else if had_cap {
+        } else if matches!(old.overage, Some(OverageCap(Some(_)))) {
             lost.push("its cap");
         }
         if !lost.is_empty() {

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use tallykeep_api_types as api;
-use tallykeep_machine::{NamespaceId, ObjectRef, SINCE_0_5};
+use tallykeep_machine::{NamespaceId, ObjectRef};
 use tallykeep_peer::CallError;
 use tallykeep_primitives::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
 use tallykeep_primitives::error::Result;
@@ -47,11 +47,8 @@ pub(crate) async fn list_most_denied(State(api): ApiState, query: TopParameters)
 /// all of them together.
 pub(crate) async fn show_activity(State(api): ApiState, query: TopParameters) -> HttpResult {
     let (namespace, limit) = resolve_ranking(&api, query)?;
-    let upgrading = api.proposer.require_version(SINCE_0_5).await.is_err();
-    let (replies, missing_nodes) = match upgrading {
-        true => (Vec::new(), list_peers(&api)),
-        false => ask_peers(&api, |id| api.cluster.call(id, ACTIVITY, &namespace)).await,
-    };
+    let (replies, missing_nodes) =
+        ask_peers(&api, |id| api.cluster.call(id, ACTIVITY, &namespace)).await;
     let (since_time, own) = api.proposer.top_denied(namespace, TOP_LIMIT_MAX);
     let mut nodes = Vec::new();
     let mut limiters = Vec::new();
@@ -64,12 +61,13 @@ pub(crate) async fn show_activity(State(api): ApiState, query: TopParameters) ->
     }
     nodes.sort_by_key(|one| one.node);
     let limiters = api::TopLimiter::merge(limiters, limit);
-    Ok(json_response(&api::Activity { nodes, missing_nodes, upgrading, since_time, limiters }))
-}
-
-/// Returns the ids of the other members.
-fn list_peers(api: &Api) -> Vec<u64> {
-    api.cluster.members().into_iter().filter(|id| *id != api.cluster.id()).collect()
+    Ok(json_response(&api::Activity {
+        nodes,
+        missing_nodes,
+        upgrading: false,
+        since_time,
+        limiters,
+    }))
 }
 
 /// Calls all other members. Returns the replies with their senders' ids, and the ids of those that sent none in time.
@@ -77,7 +75,8 @@ async fn ask_peers<R, F>(api: &Api, call: impl Fn(u64) -> F) -> (Vec<(u64, R)>, 
 where
     F: Future<Output = std::result::Result<R, CallError>>,
 {
-    let peers = list_peers(api);
+    let mut peers = api.cluster.members();
+    peers.remove(&api.cluster.id());
     let results = join_all(peers.iter().map(|id| timeout(DENIALS_TIMEOUT, call(*id)))).await;
     let mut replies = Vec::new();
     let mut unreachable = Vec::new();

@@ -17,9 +17,7 @@ use tallykeep_machine::limits::billing::TypeTotals;
 use tallykeep_machine::limits::plan::{self, PlanRecord};
 use tallykeep_machine::limits::policy::{self, PolicyRecord, StoredPolicy};
 use tallykeep_machine::limits::terms;
-use tallykeep_machine::{
-    Operation, Outcome, Rejection, SINCE_0_5, SINCE_0_6, SetPlan, SetPolicy, View,
-};
+use tallykeep_machine::{Operation, Outcome, Rejection, SINCE_0_6, SetPlan, SetPolicy, View};
 use tallykeep_primitives::descriptor;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::Limits;
@@ -329,9 +327,7 @@ pub(crate) async fn list_terms(
     let mut rows = api.cluster.read(read).await?.ok_or_else(|| target.missing_error(&api))?;
     let cursor = (rows.len() > limit).then(|| rows.remove(limit).0);
     let rows = rows.into_iter().filter(|(_, terms)| !terms.is_empty());
-    let has_separate_caps = api.cluster.progress().borrow().version >= SINCE_0_5;
-    let identifiers =
-        rows.map(|(identifier, terms)| IdentifierTerms::new(identifier, terms, has_separate_caps));
+    let identifiers = rows.map(|(identifier, terms)| IdentifierTerms::new(identifier, terms));
     Ok(json_response(&TermsPage { identifiers: identifiers.collect(), cursor }))
 }
 

@@ -8,7 +8,7 @@ use tallykeep_machine::format::LATE_USAGE_MS_MAX;
 use tallykeep_machine::limits::limiter::Rule;
 use tallykeep_machine::limits::{plan, policy, terms};
 use tallykeep_machine::{
-    NamespaceId, Operation, OperationResult, Outcome, Rejection, SINCE_0_5, SetTerms, View,
+    NamespaceId, Operation, OperationResult, Outcome, Rejection, SetTerms, View,
 };
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -52,8 +52,7 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
     let TermsChange { r#type, identifier, .. } = &change;
     let namespace = scope.allowed_limiter(Some(r#type), identifier)?.namespace;
     let (before, found) = read_terms(&api, namespace, r#type, identifier).await?;
-    let has_policy = found == Found::Policy;
-    if !has_policy && !change.changes_only_block() {
+    if found != Found::Policy && !change.changes_only_block() {
         let advice = ". Checks must then omit their own limits, or only a block applies to them";
         return Err(Error::not_found(
             describe_missing_policy(&api, namespace, r#type, EXAMPLE_LIMIT) + advice,
@@ -74,14 +73,7 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
         return Err(Error::new(Code::ScopeMissing, message).into());
     }
     validate(&change, &before, api.cluster.now_ms()).map_err(Error::invalid_field)?;
-    if !has_policy {
-        api.proposer.require_version(SINCE_0_5).await?;
-    }
-    let losses = if scope.version >= SINCE_0_5 {
-        confirmation::list_shortened_caps(&before.entry.terms, &change.split_overrides())
-    } else {
-        confirmation::list_cap_losses(&before.entry.terms.overrides, &change.overrides)
-    };
+    let losses = confirmation::list_shortened_caps(&before.entry.terms, &change.split_overrides());
     if !losses.is_empty() && !change.confirm {
         return Err(error::confirmation_error(&losses).into());
     }
@@ -243,7 +235,6 @@ async fn read_terms(
     let warning = (found != Found::Policy).then(|| {
         format!("the type {type_:?} has no policy, so a block stops only checks that pass exactly this type with their own limits")
     });
-    let has_separate_caps = api.cluster.progress().borrow().version >= SINCE_0_5;
-    let entry = IdentifierTerms::new(identifier.to_owned(), terms, has_separate_caps);
+    let entry = IdentifierTerms::new(identifier.to_owned(), terms);
     Ok((TermsResponse { r#type: type_.to_owned(), entry, limits: limits.into(), warning }, found))
 }

@@ -12,13 +12,12 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use tallykeep_api_types::{Certificate, Cluster, FindingKind, Severity};
-use tallykeep_machine::cluster::{token, version};
+use tallykeep_machine::View;
+use tallykeep_machine::cluster::token;
 use tallykeep_machine::format::{
-    EXPIRED_RESERVATIONS_MAX, POLICIES_MAX, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX, TERMS_MAX,
-    TOKENS_MAX,
+    EXPIRED_RESERVATIONS_MAX, POLICIES_MAX, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX, TOKENS_MAX,
 };
 use tallykeep_machine::limits::{policy, reservation};
-use tallykeep_machine::{SINCE_0_4, View};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::metrics::{self, gauges};
 
@@ -111,7 +110,7 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
 fn read_ceilings(state: &dyn View, token_count: u64) -> io::Result<Vec<Ceiling>> {
     let policies = policy::load_totals(state)?;
     let reservations = reservation::load_totals(state)?;
-    let mut ceilings = vec![
+    let ceilings = [
         ("policies", policies.policies, POLICIES_MAX),
         ("API tokens", token_count, TOKENS_MAX),
         ("open reservations", reservations.open, RESERVATIONS_MAX),
@@ -122,9 +121,6 @@ fn read_ceilings(state: &dyn View, token_count: u64) -> io::Result<Vec<Ceiling>>
             EXPIRED_RESERVATIONS_MAX,
         ),
     ];
-    if version::load(state)? < SINCE_0_4 {
-        ceilings.push(("identifiers with terms", policies.identifiers, TERMS_MAX));
-    }
     Ok(ceilings.into_iter().map(|(name, used, max)| Ceiling { name, used, max }).collect())
 }
 
