@@ -2,13 +2,13 @@
 #
 # Runs the checks that need no compilation: scripts/lint.sh [--fix]
 #
-# It checks formatting, lints, the web page's types, the CI workflows, the manual, and the dependencies' licences and security advisories.
-# With --fix, it formats the sources first.
+# It checks formatting, lints, the types of the tools and the web page, the CI workflows, the manual, and the dependencies'
+# licences and security advisories. With --fix, it formats the sources first.
 
 source "$(dirname "$0")/lib.sh"
 
-if conda_install lint actionlint=1.7.12 biome=2.4.10 cargo-deny=0.19.0 go-shfmt=3.13.1 ruff=0.16.9 \
-  shellcheck=0.11.0; then
+if conda_install lint actionlint=1.7.12 biome=2.4.10 cargo-deny=0.19.0 go-shfmt=3.13.1 mypy=2.3.0 \
+  ruff=0.16.9 shellcheck=0.11.0; then
   PATH=$tools/lint/bin:$PATH
 fi
 if conda_install typescript typescript=5.9.3; then
@@ -44,6 +44,10 @@ run cargo fmt --manifest-path fuzz/Cargo.toml --check
 run cargo update --manifest-path fuzz/Cargo.toml --workspace --locked --quiet
 run_ruff format --check
 run_ruff check
+# Each file gets a run of its own, because the tools have modules with the same name.
+for file in $(find tools -name '*.py' | grep -vxFf .config/untyped.txt); do
+  run mypy "$file" --config-file .config/mypy.ini --cache-dir "$target/mypy" --no-error-summary
+done
 run biome ci --error-on-warnings
 run tsc --project .config/tsconfig.json
 run shfmt --indent 2 --case-indent --diff "${shell[@]}"
