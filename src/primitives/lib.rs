@@ -23,9 +23,14 @@ pub mod month;
 mod named_enum;
 pub mod present;
 pub mod scopes;
+#[cfg(test)]
+#[path = "../../tests/support/seeded.rs"]
+mod seeded;
 pub mod shell;
 pub mod spreadsheet;
 pub mod terminal;
 pub mod terms;
+#[cfg(test)]
+mod tests;
 pub mod time;
 pub mod usage;

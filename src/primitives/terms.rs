@@ -62,6 +62,7 @@ binary_layout!(LimitChange {
 pub struct OverageCap(pub Option<u64>);
 
 const UNLIMITED: &str = "unlimited";
+const NONE: &str = "none";
 
 fn overage_cap_schema(generator: &mut SchemaGenerator) -> Schema {
     let unlimited = json!({"type": "string", "const": UNLIMITED});
@@ -164,6 +165,8 @@ impl LimitChange {
                 Some(("overage", cap)) => {
                     change.overage = Some(OverageCap(Some(parse_amount(cap)?)))
                 }
+                Some(("alert", NONE)) => change.alert_percents = Some(Vec::new()),
+                Some(("alert-remaining", NONE)) => change.alert_remaining = Some(BTreeSet::new()),
                 Some(("alert", share)) => {
                     let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
                     change
@@ -180,9 +183,7 @@ impl LimitChange {
                     change.alert_remaining.get_or_insert_default();
                 }
                 // Otherwise `10,000` and `overage=5,000` would set the amount to 0.
-                _ if (change.requests.is_some() || change.overage.is_some())
-                    && parse_amount(part).is_ok() =>
-                {
+                _ if parse_amount(part).is_ok() && change.may_continue_number(part) => {
                     return Err(format!(
                         "{text:?}: expected one amount, at the beginning, and no thousands separators"
                     ));
@@ -191,6 +192,13 @@ impl LimitChange {
             }
         }
         Ok((key.to_owned(), change))
+    }
+
+    /// Returns true if `digits` may be the rest of a number that has been parsed into this change.
+    fn may_continue_number(&self, digits: &str) -> bool {
+        let has_other_number =
+            self.burst.is_some() || self.alert_remaining.as_ref().is_some_and(|it| !it.is_empty());
+        self.requests.is_some() || self.overage.is_some() || has_other_number && digits.len() == 3
     }
 }
 
@@ -205,10 +213,12 @@ impl fmt::Display for LimitChange {
             None => format!("overage={UNLIMITED}"),
         }));
         parts.extend(self.burst.map(|burst| format!("burst={burst}")));
-        if percents.as_ref().is_some_and(Vec::is_empty)
-            || amounts.as_ref().is_some_and(BTreeSet::is_empty)
-        {
-            parts.push("no-alerts".to_owned());
+        // `no-alerts` also replaces the other kind of alerts, so it does not fit if those are inherited.
+        match (percents.as_ref().map(Vec::len), amounts.as_ref().map(BTreeSet::len)) {
+            (Some(0), None) => parts.push(format!("alert={NONE}")),
+            (None, Some(0)) => parts.push(format!("alert-remaining={NONE}")),
+            (Some(0), _) | (_, Some(0)) => parts.push("no-alerts".to_owned()),
+            _ => {}
         }
         parts.extend(percents.iter().flatten().map(|percent| format!("alert={percent}%")));
         parts.extend(amounts.iter().flatten().map(|amount| format!("alert-remaining={amount}")));

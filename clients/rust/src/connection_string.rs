@@ -58,7 +58,8 @@ impl fmt::Display for ConnectionString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = if self.has_tls() { "tallykeep+https" } else { "tallykeep" };
         let token = self.token.as_ref().map(|token| format!("{token}@")).unwrap_or_default();
-        let hosts: Vec<_> = self.endpoints.iter().filter_map(|url| url.split('/').nth(2)).collect();
+        let hosts = self.endpoints.iter().filter_map(|url| url.split_once("://"));
+        let hosts: Vec<_> = hosts.map(|(_, host)| host.trim_end_matches('/')).collect();
         write!(f, "{scheme}://{token}{}", hosts.join(","))?;
         if !self.has_tls() {
             return Ok(());

@@ -31,8 +31,8 @@ enum Command {
         /// How the plan changes the policy's limits, such as `tokens=10000,soft minute=600`.
         ///
         /// A change is LIMIT=VALUE[,VALUE...]. A value is an amount, `soft`, `hard`, `overage=N`, `overage=unlimited`,
-        /// `burst=N`, `alert=N%`, `alert-remaining=N` or `no-alerts`. A limit without a name is called by
-        /// its window, as in `1h=20`.
+        /// `burst=N`, `alert=N%`, `alert=none`, `alert-remaining=N`, `alert-remaining=none` or `no-alerts`. A limit
+        /// without a name is called by its window, as in `1h=20`.
         #[arg(value_name = "CHANGE", value_parser = LimitChange::parse)]
         changes: Vec<(String, LimitChange)>,
         #[command(flatten)]

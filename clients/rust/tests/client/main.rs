@@ -3,6 +3,7 @@
 
 mod billing;
 mod cluster;
+mod connection_strings;
 mod fake;
 mod fallback;
 mod faults;
@@ -16,6 +17,8 @@ mod outages;
 mod pending;
 mod reservations;
 mod scenarios;
+#[path = "../../../../tests/support/seeded.rs"]
+mod seeded;
 mod selling;
 #[cfg(feature = "rustls")]
 mod tls;
