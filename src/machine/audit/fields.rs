@@ -1,6 +1,10 @@
 //! The indexed fields of an audit entry.
 
 /// The value of each [`Field`] that an entry has, in the order of [`Field`].
+///
+/// Commands and rows store this array without its length, and each block has a column for each field. Another [`Field`]
+/// would therefore change stored bytes, and `binary_layout!` cannot extend an array. It needs new versions of those commands,
+/// rows and blocks.
 pub type IndexedFields<T = Box<str>> = [Option<T>; Field::ALL.len()];
 
 /// Returns the indexed fields of an entry that the state machine writes itself.
