@@ -38,7 +38,7 @@ use tallykeep_http::bounds::{CLIENT_IDLE_TIMEOUT, DRAIN_TIMEOUT_MIN};
 use tallykeep_machine::format::{
     KEY_OUTCOMES_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, POLICIES_MAX, RETENTION_MS_DEFAULT,
 };
-use tallykeep_machine::{ExplicitSettings, FileSettings, VERSION_MAX, VERSION_MIN};
+use tallykeep_machine::{ExplicitSettings, FileSettings, VERSION_MAX, VERSION_SERVED_MIN};
 use tallykeep_peer::check_address;
 use tallykeep_primitives::bounds::{
     CLIENT_CONNECTIONS_MAX, KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, NAME_BYTES_MAX,
@@ -117,7 +117,7 @@ pub struct Settings {
     /// The newest version of the replicated command format that this node supports. The cluster uses only versions that
     /// all nodes support. To be able to roll back an upgrade, set this to the previous version on at least one node.
     #[serde_inline_default(VERSION_MAX)]
-    #[schemars(range(min = VERSION_MIN, max = VERSION_MAX))]
+    #[schemars(range(min = VERSION_SERVED_MIN, max = VERSION_MAX))]
     pub version_max: u8,
     /// Maximum number of client connections from one IPv4 address, or from one IPv6 /64 network. Regardless of this
     /// setting, one address can use at most half of the connections that other addresses are not using. Connections
@@ -630,6 +630,7 @@ mod tests {
             ("http_listen = \"[::1]:7102\"", "[::1]:7102"),
             ("raft = true", "expected an object"),
             ("version_max = '3'", "expected an integer from 0 to 255"),
+            ("version_max = 3", "version_max must be from"),
             ("raft = { heartbeat_ms = 0 }", "heartbeat_ms"),
             ("raft = { heartbeat_ms = 101 }", "election_min_ms"),
             ("raft = { election_min_ms = 600 }", "election_min_ms"),

@@ -184,16 +184,21 @@ impl Proposer {
         self.file.warnings(&self.node)
     }
 
-    /// Checks that this node's bindings refer to the same objects as those of the other nodes.
+    /// Checks that this node's bindings refer to the same objects as those of the other nodes, and that its state has a
+    /// version that it serves.
     ///
     /// # Errors
-    /// `NoLeader` if the cluster binds one of this node's names differently, or has not agreed on any bindings yet.
-    pub fn check_bindings(&self) -> Result<()> {
+    /// `NoLeader` if the cluster binds one of this node's names differently, has not agreed on any bindings yet, or has
+    /// yet to switch to the version of the previous release.
+    pub fn check_serving(&self) -> Result<()> {
+        // This is set only while the node is ready, which implies the version.
         if self.bindings_agree.load(Ordering::Relaxed) {
             return Ok(());
         }
         let record = SettingsRecord::load(self.node.state()).map_err(Error::read_failed)?;
-        let Some(conflict) = self.file.binding_conflict(&record) else { return Ok(()) };
+        let Some(conflict) = self.file.binding_conflict(&record) else {
+            return self.node.check_served_version().map_err(Error::unavailable);
+        };
         // The bindings are submitted together with the policies, so they wait for the same version.
         Err(Error::unavailable(self.file.version_conflict(&self.node).unwrap_or(conflict)))
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
+use tallykeep_machine::{Command, Group, GroupOutcome, Outcome, VERSION_SERVED_MIN};
 use tallykeep_raft::{Leadership, Node};
 
 use super::leader::LeaderQueue;
@@ -13,7 +13,7 @@ use super::leader::LeaderQueue;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Raises the cluster's command format version whenever this node is the leader and all nodes support a newer version.
-/// Runs until dropped.
+/// A majority suffices for [`VERSION_SERVED_MIN`]. Runs until dropped.
 pub(super) async fn upgrade_command_version(node: Node, leader: LeaderQueue) {
     loop {
         sleep(POLL_INTERVAL).await;
@@ -21,7 +21,10 @@ pub(super) async fn upgrade_command_version(node: Node, leader: LeaderQueue) {
             continue;
         }
         let in_force = node.progress().borrow().version;
-        let Some(version) = node.common_version_max().filter(|common| *common > in_force) else {
+        // No node serves below this version, so waiting for a member that is down would stop the cluster.
+        let served_min = || node.majority_supports_served_version().then_some(VERSION_SERVED_MIN);
+        let supported = node.common_version_max().or_else(served_min);
+        let Some(version) = supported.filter(|supported| *supported > in_force) else {
             continue;
         };
         // A failure is retried after the next comparison.

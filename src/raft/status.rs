@@ -7,6 +7,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use tallykeep_api_types::{ClusterStatus, Member, Role, StateHash};
+use tallykeep_machine::VERSION_SERVED_MIN;
 
 use super::consensus::apply::Progress;
 use super::membership::join::{JoinState, PeerRecord};
@@ -39,6 +40,20 @@ impl Node {
             id => reachable.get(&id).map(|status| status.version_max),
         });
         versions.collect::<Option<Vec<u8>>>()?.into_iter().min()
+    }
+
+    /// Returns true if a majority is known to support [`VERSION_SERVED_MIN`].
+    pub fn majority_supports_served_version(&self) -> bool {
+        let reachable = self.inner.peers.reachable_statuses();
+        self.inner.members().has_quorum(|id| id == self.id() || reachable.contains_key(&id))
+    }
+
+    /// Checks that this node's state is empty, or has at least the version [`VERSION_SERVED_MIN`].
+    ///
+    /// # Errors
+    /// What the node waits for.
+    pub fn check_served_version(&self) -> std::result::Result<(), String> {
+        self.inner.check_served_version()
     }
 }
 
@@ -136,10 +151,27 @@ impl Inner {
                 "this node was removed, and is no longer a member of its cluster".to_owned()
             );
         }
-        self.gate.check_joined()?;
+        self.gate.check_joined().map_err(|why| self.blame_old_peer(why.to_owned()))?;
         self.check_quorum().map_err(|error| error.message)?;
         self.check_leader_not_stalled()?;
-        self.check_last_read()
+        self.check_last_read()?;
+        self.check_served_version()
+    }
+
+    fn check_served_version(&self) -> std::result::Result<(), String> {
+        let Progress { applied, version, .. } = *self.progress.borrow();
+        if version >= VERSION_SERVED_MIN || applied.is_none() {
+            return Ok(());
+        }
+        Err(self.blame_old_peer(format!(
+            "this node's data has command version {version}, and is served once a majority has switched to version \
+             {VERSION_SERVED_MIN}"
+        )))
+    }
+
+    /// Returns the error of a peer that is too old, as the likely cause of `symptom`, or else `symptom` itself.
+    fn blame_old_peer(&self, symptom: String) -> String {
+        self.peers.find_too_old().map_or(symptom, |too_old| too_old.to_string())
     }
 
     pub(super) async fn cluster_status(&self) -> ClusterStatus {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use tallykeep_api_types::{Disk, Role};
-use tallykeep_machine::SteadyMs;
+use tallykeep_machine::{SteadyMs, VERSION_SERVED_MIN};
 use tallykeep_peer::{Addresses, Dial, Identity, Link};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_runtime::clock::Clock;
@@ -117,6 +117,16 @@ impl Status {
     }
 }
 
+/// The error for the peer with this id, if it does not support [`VERSION_SERVED_MIN`].
+#[derive(Debug, derive_more::Display)]
+#[display(
+    "node {_0} is too old: this release runs beside only nodes that support command version {VERSION_SERVED_MIN}. To skip \
+     a release, stop all nodes, remove version_max, and upgrade them together"
+)]
+pub(crate) struct TooOld(u64);
+
+impl std::error::Error for TooOld {}
+
 /// A link to a peer, and the peer's last status.
 #[derive(Debug)]
 struct Peer {
@@ -128,6 +138,8 @@ struct Peer {
     failing_since: Option<Duration>,
     /// Whether status requests have been failing for [`LOST_AFTER`].
     is_lost: bool,
+    /// Whether the latest status request failed because the peer does not support [`VERSION_SERVED_MIN`].
+    is_too_old: bool,
     /// The estimated round-trip time: the minimum duration of recent status requests. The estimate falls immediately
     /// and rises slowly, so load barely affects it.
     round_trip: Option<Duration>,
@@ -225,6 +237,7 @@ impl Peers {
                 at: Duration::ZERO,
                 failing_since: None,
                 is_lost: false,
+                is_too_old: false,
                 round_trip: None,
             });
         }
@@ -325,6 +338,11 @@ impl Peers {
         let mut peers = self.peers.lock();
         // The peer may have been removed meanwhile.
         let Some(known) = peers.get_mut(&peer) else { return };
+        let too_old = result.as_ref().err().and_then(|it| it.get_ref()?.downcast_ref::<TooOld>());
+        if let Some(too_old) = too_old.filter(|_| !known.is_too_old) {
+            tracing::warn!("{too_old}");
+        }
+        known.is_too_old = too_old.is_some();
         match result {
             Ok(status) => {
                 if known.is_lost {
@@ -449,6 +467,11 @@ impl Peers {
         peers.get(&peer).and_then(|peer| peer.status.as_ref()).is_some_and(|it| it.is_stalled)
     }
 
+    /// Returns a peer that is running, but is too old for this node.
+    pub(crate) fn find_too_old(&self) -> Option<TooOld> {
+        self.peers.lock().iter().find(|(_, peer)| peer.is_too_old).map(|(id, _)| TooOld(*id))
+    }
+
     /// Returns true if a majority is known to be unreachable.
     pub(crate) fn quorum_is_lost(&self) -> bool {
         self.quorum_lost.load(Ordering::Relaxed)
@@ -473,8 +496,13 @@ impl Peers {
         self.peers.lock().iter().filter_map(of).collect()
     }
 
+    /// A peer that is too old counts as unreachable, so a starting node never joins a majority that needs that peer.
     async fn request_status(&self, link: &Link) -> io::Result<Status> {
-        self.status_with_timeout(STATUS_TIMEOUT, link).await
+        let status = self.status_with_timeout(STATUS_TIMEOUT, link).await?;
+        if status.version_max < VERSION_SERVED_MIN {
+            return Err(io::Error::other(TooOld(status.id)));
+        }
+        Ok(status)
     }
 
     async fn status_with_timeout(&self, limit: Duration, link: &Link) -> io::Result<Status> {
@@ -531,7 +559,7 @@ pub(crate) mod tests {
             reported_addresses: BTreeMap::new(),
             release: "0.6.0".to_owned(),
             took_over: false,
-            version_max: tallykeep_machine::VERSION_MIN,
+            version_max: VERSION_SERVED_MIN,
             standbys: BTreeSet::new(),
             standby_lags_ms: BTreeMap::new(),
             applied_ms: SteadyMs::ZERO,

@@ -14,7 +14,7 @@ use super::exchanges::{Exchange, store_samples};
 use crate::audit::archive::wait_files_containing;
 use crate::support::{Ports, Setup, Shim, TestCluster, now_ms, run, wait_until};
 
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats");
+pub(super) const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/formats");
 
 /// The contents of `responses.json`.
 #[derive(Serialize, Deserialize)]

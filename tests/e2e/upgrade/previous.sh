@@ -1,26 +1,39 @@
 # shellcheck shell=bash disable=SC2154 # scripts/lib.sh sets $target.
 #
-# Builds the previous minor release and its clients from the repository's history, once. scripts/suite.sh sources this
-# file. If TALLYKEEP_OLD_BIN is set, only the clients are built.
+# Builds the previous minor release with its clients, and the earliest release whose data must open, from the repository's
+# history, once. scripts/suite.sh sources this file. TALLYKEEP_OLD_BIN and TALLYKEEP_EARLIEST_BIN replace the programs.
 
-# Release 0.5.0.
-commit=d48e00f0
-export TALLYKEEP_OLD_SOURCES=$target/previous/$commit
+# Releases 0.5.0 and 0.3.0.
+previous_commit=d48e00f0
+earliest_commit=fdd95f04
 
-if [ ! -e "$TALLYKEEP_OLD_SOURCES/installed" ]; then
-  git cat-file -e "$commit" || fail "the commit $commit is needed: run git fetch --unshallow"
-  mkdir -p "$TALLYKEEP_OLD_SOURCES"
+extract_release() {
+  local sources=$target/previous/$1
+  [ ! -e "$sources/extracted" ] || return 0
+  git cat-file -e "$1" || fail "the commit $1 is needed: run git fetch --unshallow"
+  mkdir -p "$sources"
   # Without --touch, cargo would consider any earlier build with the same version number up to date.
-  git archive "$commit" | tar --extract --touch --directory "$TALLYKEEP_OLD_SOURCES"
+  git archive "$1" | tar --extract --touch --directory "$sources"
+  touch "$sources/extracted"
+}
+
+# Builds the program of the commit $1, and exports its path as the variable $2.
+build_release() {
+  local sources=$target/previous/$1
+  extract_release "$1"
+  export "$2=$sources/target/debug/tallykeep"
+  # Share the tools and the compiled dependencies with the working tree, by building the same targets as `need_program`.
+  # The crates of the releases do not replace each other, because their version numbers differ.
+  [ -e "${!2}" ] ||
+    CARGO_TARGET_DIR=$target CARGO_BUILD_BUILD_DIR=$target "$sources/scripts/cargo.sh" build \
+      --locked --bin tallykeep --example start --target-dir "$sources/target"
+}
+
+export TALLYKEEP_OLD_SOURCES=$target/previous/$previous_commit
+if [ ! -e "$TALLYKEEP_OLD_SOURCES/installed" ]; then
+  extract_release "$previous_commit"
   npm_install "$TALLYKEEP_OLD_SOURCES/clients/js"
   touch "$TALLYKEEP_OLD_SOURCES/installed"
 fi
-
-if [ -z "${TALLYKEEP_OLD_BIN:-}" ]; then
-  export TALLYKEEP_OLD_BIN=$TALLYKEEP_OLD_SOURCES/target/debug/tallykeep
-  # Share the tools and the compiled dependencies with the working tree, by building the same targets as `need_program`.
-  # The crates of the two releases do not replace each other, because their version numbers differ.
-  [ -e "$TALLYKEEP_OLD_BIN" ] ||
-    CARGO_TARGET_DIR=$target CARGO_BUILD_BUILD_DIR=$target "$TALLYKEEP_OLD_SOURCES/scripts/cargo.sh" build \
-      --locked --bin tallykeep --example start --target-dir "$TALLYKEEP_OLD_SOURCES/target"
-fi
+[ -n "${TALLYKEEP_OLD_BIN:-}" ] || build_release "$previous_commit" TALLYKEEP_OLD_BIN
+[ -n "${TALLYKEEP_EARLIEST_BIN:-}" ] || build_release "$earliest_commit" TALLYKEEP_EARLIEST_BIN

@@ -7,19 +7,17 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use tallykeep_machine::VERSION_MAX;
+use tallykeep_machine::{VERSION_MAX, VERSION_SERVED_MIN};
 
 use crate::environment::host::{Host, NODES, STANDBY};
 use crate::environment::world::{World, lock};
 use crate::invariants::versions::Switch;
 
-const PREVIOUS_VERSION: u8 = VERSION_MAX - 1;
-
 /// Limits the initial members to the previous version. Call this before they start.
 pub fn pin_members(world: &World, hosts: &[Host]) {
     *lock(&world.switch) = Switch::Postponed;
     for host in hosts.iter().filter(|host| host.id <= NODES || host.id == STANDBY) {
-        host.set_version_max(PREVIOUS_VERSION);
+        host.set_version_max(VERSION_SERVED_MIN);
     }
 }
 
@@ -41,7 +39,7 @@ impl Upgrade {
             others.iter().map(|position| (*position, VERSION_MAX)).collect();
         // Rolling back is safe only while another member still prevents the switch.
         if rng.random() {
-            steps.extend([(others[0], PREVIOUS_VERSION), (others[0], VERSION_MAX)]);
+            steps.extend([(others[0], VERSION_SERVED_MIN), (others[0], VERSION_MAX)]);
         }
         steps.push_back((*last, VERSION_MAX));
         let duration = world.plan.fault_phase.mul_f64(rng.random_range(0.2..0.7));

@@ -281,7 +281,7 @@ impl Guard {
         if self.needs_tokens() && !self.is_current.load(Ordering::Acquire) {
             return Err(stale_tokens_error());
         }
-        self.proposer.check_bindings()
+        self.proposer.check_serving()
     }
 
     /// Keeps the tokens in memory in sync with the replicated state, and records their uses and the rejected logins.
@@ -388,7 +388,7 @@ impl Guard {
             Some(table) => Some(self.check_token(table, request, target)?),
         };
         if access != Access::Open && !target.route().is_some_and(|route| route.is_node_local) {
-            self.proposer.check_bindings()?;
+            self.proposer.check_serving()?;
         }
         if let Some(script) = headers.get(SCRIPT)
             && let Some(binding) = target.binding(&self.bindings)
