@@ -25,9 +25,14 @@ export async function showHistogram(element, log, filter, onSelect, signal) {
   if (!(startTime <= endTime)) return fill(element);
   const leastMs = (endTime - startTime) / BARS_MAX;
   const intervalMs = INTERVALS_MS.find((ms) => ms >= leastMs) ?? Math.ceil(leastMs / DAY_MS) * DAY_MS;
-  const counted = await readPages("counts", undefined, post("count", { startTime, intervalMs }), Infinity);
+  const counted = await readPages("counts", undefined, post("count", { intervalMs }), Infinity);
   const { counts, cursor } = counted;
   if (counts.length === 0 && !cursor) return fill(element);
+  // After an import, a day's first entry need not be its oldest.
+  const oldestTime = counts.reduce((oldest, one) => Math.min(oldest, one.time), Infinity);
+  if (oldestTime + intervalMs <= startTime) {
+    return showHistogram(element, log, { ...filter, startTime: oldestTime }, onSelect, signal);
+  }
 
   const { archivedUntil = -1, expiredUntil = -1 } = first ?? counted;
   const missingUntil = Math.max(archivedUntil, expiredUntil);

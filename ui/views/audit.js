@@ -270,7 +270,9 @@ export function mount(container, route, viewSignal) {
       try {
         const found = await fetchPage({ ...activeQuery, startTime, limit: FOLLOWED_MAX }, signal);
         const seen = new Set(entries.map(toKey));
-        const fresh = found.entries.filter((entry) => !seen.has(toKey(entry)));
+        // After an import, entries that were written earlier can have a later time than the top one.
+        const firstSeen = found.entries.findIndex((entry) => seen.has(toKey(entry)));
+        const fresh = firstSeen < 0 ? found.entries : found.entries.slice(0, firstSeen);
         if (fresh.length > 0) announce(`${fresh.length} new ${fresh.length === 1 ? "entry" : "entries"}`);
         entries = [...fresh, ...entries].slice(0, FOLLOWED_MAX);
         render();
