@@ -265,6 +265,24 @@ test("follow mode shows each new audit entry exactly once", async () => {
   await page.context().close();
 });
 
+test("rows that were imported late are counted, and make no older entry look new", async () => {
+  const importRows = (...times) => {
+    const entries = times.map((timestamp) => ({ id: "row", timestamp, type: "imported", action: `at-${timestamp}` }));
+    return send(endpoint, "/admin/import", { entries });
+  };
+  const dayMs = 86_400_000;
+  const startTime = (Math.floor(Date.now() / dayMs) - 1) * dayMs;
+  await importRows(...Array.from({ length: 60 }, (_, index) => startTime + dayMs / 2 + index));
+  await importRows(startTime);
+  const page = await openPage(browser, endpoint, "#/audit?type=imported&range=all");
+  await page.getByText("61 in total.").waitFor();
+  await press(page, "Follow");
+  await send(endpoint, "/log", { type: "imported", action: "live" });
+  await waitForRows(page, 51);
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
 test("following a past range adds no later entries, and its empty export saves no file", async () => {
   const page = await openPage(browser, endpoint, "#/audit?from=2020-01-01&to=2020-01-01");
   page.on("download", () => page.violations.push("a file was saved"));
