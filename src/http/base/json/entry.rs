@@ -410,7 +410,7 @@ mod tests {
                 prop_assert_eq!(searched, Some(stored_form));
             }
 
-            let exported = [&br#"{"id":"a","timestamp":1,"#[..], &members, b"}"].concat();
+            let exported = [&br#"{"id":"a","timestamp":1700000000000,"#[..], &members, b"}"].concat();
             prop_assert_eq!(&super::super::parse_import(&exported).unwrap().body[..], &exported);
         }
 
