@@ -228,7 +228,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
             "amount: expected an amount by limit name, because a single number would lower several metered limits",
         ),
         Rejection::NotResettable => Error::invalid_field(
-            "limit: a metered limit cannot be reset; refund its usage, or grant credits",
+            "limit: a metered limit cannot be reset; to give its allowance back, grant credits",
         ),
         Rejection::RevocationTooHigh => {
             Error::invalid_field("amount: expected at most the grant's original amount")

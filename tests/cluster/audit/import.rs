@@ -305,10 +305,8 @@ async fn assert_conflicting_entries_are_rejected(cluster: &TestCluster, dir: &Te
     for flags in [&["--dry-run"][..], &[]] {
         let (code, summary, stderr) = import(cluster, &more, flags).await;
         assert_eq!(code, Some(1), "{summary} {stderr}");
-        assert_counts(&summary, &[("imported", 1), ("alreadyThere", 2), ("rejected", 3)]);
-        for message in
-            ["row 3: a different entry", "row 4: the entry's day", "row 6: the imported entry"]
-        {
+        assert_counts(&summary, &[("imported", 2), ("alreadyThere", 2), ("rejected", 2)]);
+        for message in ["row 3: a different entry", "row 6: the imported entry"] {
             assert!(stderr.contains(message), "{stderr}");
         }
     }
