@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use crate::altered::{Source, is_nonempty_string};
 
 /// The value of `type` or `action` if neither a rule nor the event provides one.
-const UNKNOWN: &str = "\"unknown\"";
+pub const UNKNOWN: &str = "\"unknown\"";
 
 /// Returns the JSON value that `rule` gives to the field `name`, or `None` if the event's `own` value applies.
 pub fn map_field(

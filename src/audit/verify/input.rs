@@ -124,8 +124,10 @@ impl Input {
                 return Err(invalid_data("a bundle allows no byte order mark"));
             }
             _ => {
-                let proof = read_text(file).ok().and_then(|text| parse_receipt(&text));
-                Kind::Receipt(proof.ok_or_else(|| invalid_data("neither a receipt nor a bundle"))?)
+                const OTHER: &str = "neither a receipt nor a bundle";
+                let text =
+                    read_text(file).map_err(|why| invalid_data(format!("{OTHER}: {why}")))?;
+                Kind::Receipt(parse_receipt(&text).ok_or_else(|| invalid_data(OTHER))?)
             }
         };
         let input = Self { path: path.to_owned(), copy, kind, is_in_dir: false };

@@ -88,8 +88,8 @@ codes! {
     GrantsFull = 409, "grants_full", "the identifier has the maximum number of grants, or of credits, for this limit";
     ImportConflict = 409, "import_conflict", "a different entry with this id and timestamp exists";
     ImportOrder = 409, "import_order", "the entry's day has later entries, and no room for another sorted run",
-        "the entry's day has later entries, and a day may have only 256 sorted runs. Today's last run is kept until midnight UTC: \
-         import the rest of today together after that";
+        "the entry's day has later entries, and a day may have only 256 sorted runs. Today's last run is reserved for after \
+         midnight UTC: import the rest of today together then";
     LegalHoldExists = 409, "legal_hold_exists", "a legal hold with this name protects entries that the new one would not",
         "a legal hold with this name exists, and the new one would release some of its entries: use another name";
     LegalHoldsFull = 409, "legal_holds_full", "the maximum number of legal holds has been reached";

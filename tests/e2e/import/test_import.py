@@ -43,7 +43,9 @@ CREATE TABLE history AS SELECT
     nullif(n % 40, 2) AS org_id,
     CASE WHEN n % 11 > 0
         THEN jsonb_build_object('n', n, 'price', 10.25, 'note', E'"20 €", a\\b;\n日本') END AS payload,
-    (ARRAY['web', E'two\r\nlines', '''=1', '4.0', NULL])[n % 5 + 1] AS source
+    (ARRAY['web', E'two\r\nlines', '''=1', '4.0', NULL])[n % 5 + 1] AS source,
+    md5(n::text)::uuid AS request_id,
+    '192.0.2.0'::inet + n % 256 AS ip
 FROM generate_series(1, {ROWS}) n
 """
 # Both parts have rows of every day, and a third of the rows are in both.
@@ -119,7 +121,7 @@ def read_table(database: psycopg.Connection) -> dict[str, dict[str, Any]]:
         SELECT jsonb_strip_nulls(jsonb_build_object(
             'id', event_id::text, 'timestamp', floor(extract(epoch FROM created_at) * 1000),
             'type', 'contract', 'action', event, 'userId', actor_id::text, 'tenant', org_id::text,
-            'details', payload, 'source', source))
+            'details', payload, 'source', source, 'request_id', request_id, 'ip', host(ip)))
         FROM history""")
     return {entry["id"]: entry for (entry,) in rows}
 

@@ -11,7 +11,7 @@ use serde_json::{Value, from_str};
 
 use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::codec::invalid_data;
-use tallykeep_primitives::mapping::{map_field, value_at};
+use tallykeep_primitives::mapping::{UNKNOWN, evaluate_rule, map_field, value_at};
 
 use super::preview::to_stored_form;
 use super::rows::Entry;
@@ -75,6 +75,8 @@ pub(super) struct Mapping<'a> {
     rules: [Option<&'a str>; FIELDS.len()],
     /// The pointers that have matched nothing so far.
     unmatched: BTreeSet<&'a str>,
+    /// A rule for all rows whose text is the name of a column.
+    ambiguous: Option<&'a str>,
 }
 
 impl<'a> Mapping<'a> {
@@ -83,7 +85,7 @@ impl<'a> Mapping<'a> {
     ) -> Self {
         let rules = [id, time, kind, action, user, ip, details, tenant].map(Option::as_deref);
         let unmatched = rules.into_iter().flatten().filter(|rule| rule.starts_with('/')).collect();
-        Self { rules, unmatched }
+        Self { rules, unmatched, ambiguous: None }
     }
 
     /// Checks that the first line of a CSV file names the columns that are needed.
@@ -105,8 +107,13 @@ impl<'a> Mapping<'a> {
         )))
     }
 
-    /// Checks that each pointer has matched in some row. A misspelled one would leave its field empty for good.
+    /// Checks that each pointer has matched in some row, and that none lacks its slash. Its field would be wrong for good.
     pub(super) fn check_matched(&self) -> io::Result<()> {
+        if let Some(name) = self.ambiguous {
+            return Err(invalid_data(format!(
+                "every row would get the text {name:?}, which is the name of a column: to use the column, write /{name}"
+            )));
+        }
         let error = |pointer| invalid_data(format!("no row has the column {pointer}"));
         self.unmatched.first().map(error).map_or(Ok(()), Err)
     }
@@ -123,6 +130,9 @@ impl<'a> Mapping<'a> {
         self.unmatched.retain(|pointer| {
             find_target(&names, pointer).is_none() && value_at(row.as_bytes(), pointer).is_none()
         });
+        let mut texts = self.rules.into_iter().flatten().filter(|rule| !rule.starts_with('/'));
+        self.ambiguous =
+            self.ambiguous.or(texts.find(|text| names.iter().any(|name| name == text)));
         let has_rules = self.rules.iter().any(Option::is_some);
         let (cells, is_export) = match origin {
             Origin::Json => (0, !has_rules && to_stored_form(row).is_some_and(|it| it == row)),
@@ -137,6 +147,11 @@ impl<'a> Mapping<'a> {
             let own_value = own.map(|column| columns[column].1);
             let target = rule.and_then(|rule| find_target(&names, rule));
             let mapped = rule.and_then(|_| map_field(field, rule, row.as_bytes(), own_value));
+            if mapped.as_deref() == Some(UNKNOWN.as_bytes())
+                && rule.is_some_and(|rule| evaluate_rule(rule, row.as_bytes()) != mapped)
+            {
+                entry.invented.push(field);
+            }
             let (value, column) = match &mapped {
                 Some(value) => (str::from_utf8(value).ok(), target),
                 // As in `/log`, a row must not choose its tenant if the rule finds none.

@@ -37,7 +37,8 @@ pub(super) fn read_rows(
         is_at_start: true,
         is_finished: false,
     };
-    let mut reader = build_reader(detect_delimiter(beginning)).from_reader(input);
+    let delimiter = detect_delimiter(beginning);
+    let mut reader = build_reader(delimiter).from_reader(input);
     let mut header = None::<Header>;
     let mut cells = StringRecord::new();
     while reader.read_record(&mut cells)? {
@@ -47,13 +48,21 @@ pub(super) fn read_rows(
         if reader.get_ref().is_finished {
             return Err(invalid_data(format!("row {number} has a quote that is never closed")));
         }
+        // This format also doubles backslashes, and does not quote.
+        if delimiter == b'\t' && cells.iter().any(|cell| cell == r"\N") {
+            return Err(invalid_data(format!(
+                "row {number} has \\N for NULL, as in a database's text format: export the table with CSV HEADER"
+            )));
+        }
         match &mut header {
             _ if cells.as_slice().trim().is_empty() => {}
             Some(header) => on_row(Row { number, entry: header.convert(&cells, mapping) })?,
             None => {
                 let names: Vec<_> = cells.iter().map(|name| name.trim().to_owned()).collect();
                 mapping.check_header(&names)?;
-                header = Some(Header::new(names, escape, beginning.starts_with(EXPORT_HEADER)));
+                let is_spaced = cells.iter().skip(1).all(|name| name.starts_with(' '));
+                let is_export = beginning.starts_with(EXPORT_HEADER);
+                header = Some(Header::new(names, escape, is_export, is_spaced));
             }
         }
     }
@@ -84,17 +93,19 @@ struct Header {
     other: Option<usize>,
     is_escaped: bool,
     is_export: bool,
+    /// Whether a space follows each separator, as in a file that was typed.
+    is_spaced: bool,
 }
 
 impl Header {
-    fn new(names: Vec<String>, escape: CsvEscape, is_export: bool) -> Self {
+    fn new(names: Vec<String>, escape: CsvEscape, is_export: bool, is_spaced: bool) -> Self {
         // In another program's table, neither an apostrophe nor a column `other` has a special meaning.
         let is_ours = ["id", "timestamp", "type", "action"]
             .iter()
             .all(|it| find_column(&names, it).is_some());
         let other = find_column(&names, "other").filter(|_| is_ours);
         let is_escaped = is_ours && escape == CsvEscape::ApostropheV1;
-        Self { names, width: None, other, is_escaped, is_export }
+        Self { names, width: None, other, is_escaped, is_export, is_spaced }
     }
 
     /// Converts the cells of a row to an entry. An empty cell is a missing value.
@@ -114,7 +125,10 @@ impl Header {
         }
         let mut members = Vec::new();
         for (column, (name, cell)) in self.names.iter().zip(cells).enumerate() {
-            if !cell.is_empty() && Some(column) != self.other {
+            let cell = if self.is_spaced { cell.trim() } else { cell };
+            // pandas numbers the rows of each file in a first column without a name.
+            let is_index = column == 0 && name.is_empty();
+            if !cell.is_empty() && !is_index && Some(column) != self.other {
                 let text = if self.is_escaped { spreadsheet::unescape(cell) } else { cell };
                 members.push(format!("{}:{}", Value::from(&**name), Value::from(text)));
             }

@@ -169,7 +169,8 @@ fn spawn_merger(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
     let merging = spawn_blocking(move || {
         for entry in sorter.finish()? {
             let SortEntry { at_ms, id, file, number, text } = entry?;
-            batcher.push(file, Row { number, entry: Ok(rows::Entry { at_ms, id, text }) })?;
+            let entry = rows::Entry { at_ms, id, text, ..rows::Entry::default() };
+            batcher.push(file, Row { number, entry: Ok(entry) })?;
         }
         batcher.flush()
     });

@@ -30,9 +30,12 @@ struct Change {
 
 impl Preview {
     /// Adds an entry that the cluster has found valid.
-    pub(super) fn add(&mut self, Entry { at_ms, text, .. }: &Entry) {
+    pub(super) fn add(&mut self, Entry { at_ms, text, invented, .. }: &Entry) {
         let [first, last] = self.time_range.unwrap_or([*at_ms; 2]);
         self.time_range = Some([first.min(*at_ms), last.max(*at_ms)]);
+        for field in invented {
+            *self.altered.entry((*field).to_owned()).or_default() += 1;
+        }
         let Some(stored) = to_stored_form(text) else { return };
         // An exported entry lists the changes that were made when it was logged.
         let earlier = list_changes(text);

@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, Read};
 
+use serde::de::IgnoredAny;
+
 use tallykeep_primitives::codec::invalid_data;
 
 use super::columns::{Mapping, Origin};
@@ -43,6 +45,8 @@ pub(super) struct Entry {
     pub(super) id: String,
     /// The JSON object.
     pub(super) text: String,
+    /// The required fields that were empty, and became `unknown`.
+    pub(super) invented: Vec<&'static str>,
 }
 
 /// The callback for each row.
@@ -100,10 +104,21 @@ fn read_ndjson(
     for (number, line) in (1..).zip(input.lines()) {
         let line = line?;
         if !line.trim().is_empty() {
-            on_row(Row { number, entry: mapping.convert(line.trim(), Origin::Json) })?;
+            let entry = mapping.convert(line.trim(), Origin::Json);
+            // Skipping such a line would not help, because the others have doubled backslashes too.
+            if entry.is_err() && !is_json(&line) && is_json(&line.replace(r"\\", r"\")) {
+                return Err(invalid_data(format!(
+                    "row {number} has doubled backslashes, as \\copy writes JSON: export it with psql -At -c 'SELECT …'"
+                )));
+            }
+            on_row(Row { number, entry })?;
         }
     }
     Ok(())
+}
+
+fn is_json(text: &str) -> bool {
+    serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
 /// A reader that returns an error if a single row exceeds its byte budget.

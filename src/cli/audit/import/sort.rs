@@ -24,7 +24,7 @@ pub(super) struct SortEntry {
 }
 
 impl SortEntry {
-    pub(super) fn new(file: usize, number: u64, Entry { at_ms, id, text }: Entry) -> Self {
+    pub(super) fn new(file: usize, number: u64, Entry { at_ms, id, text, .. }: Entry) -> Self {
         Self { at_ms, id, file, number, text }
     }
 
@@ -154,7 +154,7 @@ mod tests {
             let mut sorter = Sorter::new(memory);
             let mut expected = Vec::new();
             for (number, (at_ms, id, text)) in (0..).zip(entries) {
-                let entry = SortEntry::new(text.len(), number, Entry { at_ms, id, text });
+                let entry = SortEntry::new(text.len(), number, Entry { at_ms, id, text, ..Entry::default() });
                 expected.push(entry.clone());
                 sorter.push(entry).unwrap();
                 prop_assert!(sorter.runs.len() < IMPORT_RUNS_MAX);

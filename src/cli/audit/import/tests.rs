@@ -169,6 +169,13 @@ fn our_column_names_match_in_any_order_and_letter_case() {
 }
 
 #[test]
+fn the_index_of_pandas_and_spaces_after_separators_are_not_stored() {
+    let rest = r#","userId":"ann""#;
+    assert_entry(format!(",id,timestamp,type,action,userId\n0,7,{TIME},t,a,ann\n"), "", rest);
+    assert_entry(format!("id, timestamp, type, action, userId\n7, {TIME}, t, a, ann\n"), "", rest);
+}
+
+#[test]
 fn options_move_columns_and_copy_nested_values() {
     let row = format!(
         r#"{{"id":1,"key":7,"at":"{TIME}","type":"a","by":{{"id":5}},"org":null,"tenant":"rival"}}"#
@@ -196,6 +203,9 @@ fn a_file_that_cannot_be_read_is_rejected_with_the_cause() {
     assert_error(&csv, "--user /usr", "the columns /usr");
     assert_error(format!("{HEAD}}}"), "--user /usr", "no row has the column /usr");
     assert_error(&csv, "--id id", "as in /id");
+    assert_error(&csv, "--user action", "write /action");
+    assert_error(format!("id\ttimestamp\tuserId\n7\t{TIME}\t\\N\n"), "", "CSV HEADER");
+    assert_error(format!(r#"{HEAD},"z":"\\"a\\""}}"#), "", "doubled backslashes");
     assert_error(format!("{csv}8,{TIME},t,a,,,,\"x\r\n9,"), "", "row 3 has a quote");
     assert_error(b"PK\x03\x04\x14\0\xff", "", "save it as CSV");
     assert_error(to_utf16(&csv), "", "line 1 is not UTF-8 text");
@@ -264,4 +274,10 @@ fn the_preview_counts_only_the_values_that_the_import_alters() {
     assert_eq!(preview["altered"], json!({"details": 2, "ip": 1}));
     assert_eq!(preview["timeRange"], json!([1_700_000_000_000_u64, 1_800_000_000_000_u64]));
     assert_eq!(preview["firstEntry"]["details"], json!({"value": "text"}));
+
+    let mut preview = Preview::default();
+    let file = format!("id,timestamp,verb\n7,{TIME},\n8,{TIME},unknown\n");
+    let rows = rows(file, "--type t --action /verb").unwrap();
+    rows.into_iter().for_each(|row| preview.add(&row.entry.unwrap()));
+    assert_eq!(json!(preview.altered), json!({"action": 1}));
 }

@@ -11,8 +11,17 @@ const FLOAT_INEXACT_MIN: f64 = (1_u64 << 53) as f64;
 /// Parses an ISO 8601 time with a zone, or ms since the Unix epoch. Drops fractions of a millisecond.
 pub(super) fn parse_time_ms(text: &str) -> Result<u64, String> {
     let text = text.trim();
+    if is_rounded(text) {
+        return Err(format!("timestamp: {}", explain_lost_digits(text)));
+    }
     if let Some(ms) = parse_number(text) {
-        return check_import_time(ms as u64);
+        // A spreadsheet counts days since 1900.
+        let advice = if ms < 1e6 {
+            ". Format a spreadsheet's date as ISO 8601 text with a zone"
+        } else {
+            ""
+        };
+        return check_import_time(ms as u64).map_err(|why| why + advice);
     }
     let parse_with = |suffix| format!("{text}{suffix}").parse::<DateTime<FixedOffset>>().ok();
     // PostgreSQL omits the minutes of an offset.
@@ -35,19 +44,31 @@ pub(super) fn parse_time_ms(text: &str) -> Result<u64, String> {
 /// # Errors
 /// If the float may have lost digits.
 pub(super) fn parse_whole_float(text: &str, is_cell: bool) -> Result<Option<i64>, String> {
-    // A cell such as `12e345` is part of a hash. Programs write a point or a plus sign.
-    let marks: &[char] = if is_cell { &['.', '+'] } else { &['.', 'e', 'E'] };
+    if is_cell && is_rounded(text) {
+        return Err(explain_lost_digits(text));
+    }
+    // A cell such as `12e345` is part of a hash.
+    let marks: &[char] = if is_cell { &['.'] } else { &['.', 'e', 'E'] };
     let Some(number) = parse_number(text).filter(|_| text.contains(marks)) else { return Ok(None) };
     let has_exponent = text.contains(['e', 'E']);
-    // A spreadsheet saves a long number as it shows it: `1.23457E+11`.
-    if number.abs() >= FLOAT_INEXACT_MIN || (is_cell && has_exponent) {
-        return Err(format!(
-            "{text:.64} is a float that may have lost digits: export the column as integers or as text"
-        ));
+    if number.abs() >= FLOAT_INEXACT_MIN {
+        return Err(explain_lost_digits(text));
     }
     let is_whole =
         number.fract() == 0.0 && (has_exponent || text.trim_end_matches('0').ends_with('.'));
     Ok(is_whole.then_some(number as i64))
+}
+
+/// Returns true for a long number that a spreadsheet has saved as it shows it: `1.23457E+11`, or `1,23457E+11` in Europe.
+fn is_rounded(text: &str) -> bool {
+    let has_marks = text.contains(['e', 'E']) && text.contains(['.', ',', '+']);
+    has_marks && parse_number(&text.replace(',', ".")).is_some()
+}
+
+fn explain_lost_digits(text: &str) -> String {
+    format!(
+        "{text:.64} is a float that may have lost digits: export the column as integers or as text"
+    )
 }
 
 /// Parses a number in JSON's syntax. The standard library rounds it, because serde_json's rounding is not exact.
@@ -118,6 +139,8 @@ mod tests {
             ("1700000000", "multiply it by 1000"),
             ("1700000000.386207", "multiply it by 1000"),
             ("1700000000000000", "divide microseconds by 1000"),
+            ("1.79715E+12", "may have lost digits"),
+            ("46369.39", "ISO 8601"),
             ("2026-12-06 10:54", "AT TIME ZONE"),
             ("01/02/2026 10:54", "2021-10-18T12:00:00.000Z"),
             ("1970-01-01T00:00:00Z", "before 1971"),
@@ -135,6 +158,8 @@ mod tests {
             assert_eq!(parse_whole_float(text, true), Ok(None), "{text}");
         }
         assert_eq!(parse_whole_float("4.2e1", false), Ok(Some(42)));
-        assert!(parse_whole_float("1.23457E+11", true).is_err());
+        for rounded in ["1.23457E+11", "1,23457E+11", "1E+11"] {
+            assert!(parse_whole_float(rounded, true).is_err(), "{rounded}");
+        }
     }
 }
