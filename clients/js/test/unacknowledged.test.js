@@ -12,13 +12,14 @@ import { ALLOWED, json, problem, startFakeNode } from "./support/fake.js";
 import { waitFor } from "./support/wait.js";
 
 const CHECK = { identifier: "a", type: "model" };
+const EXPIRED_IDS = { expired: undefined, "expired with id": "old" };
 
-/** Creates a client whose first request gets a 503. The node accepts later items, except those of the identifier `expired`. */
+/** Creates a client whose first request gets a 503. The node accepts later items, except those in `EXPIRED_IDS`. */
 async function setUp(t, fallback, code = "unknown_outcome", retryAfter = "600") {
   const lines = captureErrors(t);
   const decide = ({ identifier = "list", ttlMs }) =>
-    identifier === "expired" && ttlMs
-      ? { status: 409, code: "reservation_expired", expiredReservation: "old" }
+    identifier in EXPIRED_IDS && ttlMs
+      ? { status: 409, code: "reservation_expired", expiredReservation: EXPIRED_IDS[identifier] }
       : { status: 200, ...ALLOWED, reservation: identifier, state: "any" };
   const { endpoint, requests } = await startFakeNode(t, ({ url }, response, body) => {
     if (requests.length === 1) return problem(response, 503, code, { "Retry-After": retryAfter });
@@ -60,7 +61,8 @@ test("a reservation is not resent if it was not applied, or if the caller chose 
   }
 });
 
-test("usage that the fallback allowed is billed once its unacknowledged reservation is released", async (t) => {
+test("usage that the fallback allowed is billed, unless its reservation was charged on expiry", async (t) => {
+  t.mock.method(console, "log", () => {});
   const { client, listItems, countLogged } = await setUp(t, "allow");
   const work = async (identifier, onExpiry, cost) =>
     (await client.reserve({ ...CHECK, identifier, onExpiry })).reservation.commit(cost);
@@ -72,7 +74,7 @@ test("usage that the fallback allowed is billed once its unacknowledged reservat
   ]);
   await client.close();
   const costs = listItems("charges").map(({ cost }) => cost);
-  assert.deepEqual([costs.sort(), listItems("settlements").length, countLogged()], [[1, 2, 3, 4], 4, 0]);
+  assert.deepEqual([costs.sort(), listItems("settlements").length, countLogged()], [[1, 2, 3], 2, 1]);
 });
 
 test("an unreleased reservation and its cost are logged when its idempotency key expires", async (t) => {
@@ -96,20 +98,24 @@ test("an unacknowledged reservation that does not fit into the queue is logged",
 });
 
 for (const [retry, retryAfter] of Object.entries({ foreground: "0", background: "600" })) {
-  test(`a ${retry} retry releases an expired reservation`, async (t) => {
-    const { client, listItems, countLogged } = await setUp(t, "allow", "unknown_outcome", retryAfter);
-    const { reservation } = await client.reserve({ ...CHECK, identifier: "expired", onExpiry: "charge" });
-    await reservation.commit(1);
+  test(`a ${retry} retry releases an expired reservation, or logs the cost if its id is unknown`, async (t) => {
+    const { client, lines, listItems, countLogged } = await setUp(t, "allow", "unknown_outcome", retryAfter);
+    const work = async (identifier, cost) =>
+      (await client.reserve({ ...CHECK, identifier, onExpiry: "charge" })).reservation.commit(cost);
+    await Promise.all([work("expired with id", 1), work("expired", 2)]);
     await client.close();
     assert.deepEqual(listItems("settlements"), [{ reservation: "old", action: "release" }]);
     const billed = listItems("charges").map(({ cost }) => cost);
-    assert.deepEqual([billed, countLogged()], [[1], 0]);
+    const logged = lines().flatMap(
+      (line) => /may be billed already: .*"cost":(\d+)/.exec(line)?.slice(1).map(Number) ?? [],
+    );
+    assert.deepEqual([billed, logged, countLogged()], [[1], [2], 1]);
   });
 }
 
 test("an expired reservation is not released if the caller chose the idempotency key", async (t) => {
   const { client, listItems } = await setUp(t, "deny", "unknown_outcome", "0");
-  const reserved = client.reserve({ ...CHECK, identifier: "expired", idempotencyKey: "own" });
+  const reserved = client.reserve({ ...CHECK, identifier: "expired with id", idempotencyKey: "own" });
   await assert.rejects(reserved, { code: "reservation_expired" });
   await client.close();
   assert.deepEqual(listItems("settlements"), []);

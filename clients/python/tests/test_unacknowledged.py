@@ -11,7 +11,7 @@ from tallykeep_testing.fixtures import Nodes
 from tallykeep_testing.wait import wait_for
 from test_reservations import list_settled
 
-EXPIRED = {"status": 409, "code": "reservation_expired", "expiredReservation": "old"}
+EXPIRED = {"status": 409, "code": "reservation_expired"}
 
 
 @pytest.fixture(autouse=True)
@@ -72,7 +72,7 @@ def test_reservation_is_not_resent_if_it_was_not_applied_or_the_caller_chose_its
 
 @pytest.mark.parametrize("on_expiry", ["release", "charge"])
 @pytest.mark.parametrize("result", [None, EXPIRED])
-def test_usage_allowed_by_the_fallback_is_billed_once_its_reservation_is_released(
+def test_usage_allowed_by_the_fallback_is_billed_unless_its_reservation_was_charged_on_expiry(
     nodes: Nodes, caplog: pytest.LogCaptureFixture, on_expiry: Any, result: Any
 ) -> None:
     node = start_node(nodes, "unknown_outcome", result)
@@ -80,9 +80,10 @@ def test_usage_allowed_by_the_fallback_is_billed_once_its_reservation_is_release
         _, reservation = client.reserve("a", "llm", cost=800, on_expiry=on_expiry)
         assert reservation is not None
         reservation.commit(700)
-    assert [one["cost"] for one in list_items(node, "charges")] == [700]
-    assert list_settled(node) == [("old" if result else "a", "release", None)]
-    assert count_logged(caplog) == 0
+    is_charged = on_expiry == "charge" and result is not None
+    assert [one["cost"] for one in list_items(node, "charges")] == ([] if is_charged else [700])
+    assert list_settled(node) == ([] if result else [("a", "release", None)])
+    assert count_logged(caplog) == is_charged
 
 
 @pytest.mark.parametrize(
@@ -120,7 +121,7 @@ def test_close_during_an_outage_logs_an_unreleased_reservation_and_its_cost(
 def test_retry_releases_an_expired_reservation(
     nodes: Nodes, failures: list[str], fallback: Any, billed: list[int]
 ) -> None:
-    node = start_node(nodes, *failures, EXPIRED)
+    node = start_node(nodes, *failures, EXPIRED | {"expiredReservation": "old"})
     with Client([node.endpoint], timeout_s=60, fallback=fallback) as client:
         _, reservation = client.reserve("a", "llm", cost=800, on_expiry="charge")
         if reservation is not None:
@@ -130,7 +131,7 @@ def test_retry_releases_an_expired_reservation(
 
 
 def test_expired_reservation_is_not_released_if_the_caller_chose_its_key(nodes: Nodes) -> None:
-    node = start_node(nodes, EXPIRED)
+    node = start_node(nodes, EXPIRED | {"expiredReservation": "old"})
     with Client([node.endpoint], timeout_s=60) as client, pytest.raises(RequestError):
         client.reserve("a", "llm", idempotency_key="own")
     assert list_settled(node) == []

@@ -93,10 +93,12 @@ export class UnacknowledgedReservations {
     call.released ??= new ReleaseOutcome();
     const body = result.body as { code?: string; reservation?: string; expiredReservation?: string };
     const reservation = body.reservation ?? body.expiredReservation;
+    // The cluster names no reservation whose record it has dropped, so that charge cannot be undone.
+    const isCharged = body.code === "reservation_expired" && call.body.onExpiry === "charge";
     if (reservation !== undefined) {
       const item = { reservation, action: "release" } as const;
       void this.settlements.send({ item, checks: call.checks, isUnawaited: true, mayBeSettled: false }, true, ctx);
-    } else if (mayHaveBeenApplied(result.status, body.code)) {
+    } else if (isCharged || mayHaveBeenApplied(result.status, body.code)) {
       return abandonReservation(call, replyError("reservation", result));
     }
     call.released.resolve(true);

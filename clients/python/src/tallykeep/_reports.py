@@ -250,13 +250,15 @@ class Reports:
         self, reservation: UnacknowledgedReservation, result: Reserved | Exception
     ) -> None:
         """Releases the reservation that the result of a retry names, and ends its future."""
-        _, released = reservation
+        item, released = reservation
         id = result[1] if isinstance(result, tuple) else None
         if has_expired(result):
             id = result._expired_reservation
+        # The cluster names no reservation whose record it has dropped. That charge is final.
+        is_charged = has_expired(result) and item["onExpiry"] == "charge"
         if id is not None:
             self.settle(Settlement(id, "release"))
-        elif _is_in_doubt(result):
+        elif is_charged or _is_in_doubt(result):
             _abandon_reservations([reservation], result)
             return
         released.set_result(None)
