@@ -94,7 +94,11 @@ export function confirmChange(title, verb, name, { intro, fields, apply, isDange
     if (error?.code === "confirmation_required")
       error.detail = rewordLimits(error.detail).replace(/ If this is .*/, "");
     notice.classList.remove("pending");
-    if (!error) {
+    if (session.aborted) {
+      // The details belong to the token that has sent the change.
+      const outcome = error?.code === "unknown_outcome" ? "may have been applied" : error ? "has failed" : "was applied";
+      fill(notice, heading, h("p", {}, `The change ${outcome}.`));
+    } else if (!error) {
       fill(notice, heading, h("p", {}, text), warnings);
     } else if (dialog.open) {
       notice.remove();

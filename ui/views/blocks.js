@@ -5,6 +5,7 @@ import { getJson, withQuery } from "../api.js";
 import { button, fill, h } from "../dom.js";
 import { safeText, utcSecond } from "../format.js";
 import { pagedList } from "../list.js";
+import { reload, schedule } from "../load.js";
 import { customerLink } from "./customer.js";
 import { confirmUnblock, policyPath } from "./policy-change.js";
 
@@ -12,20 +13,28 @@ import { confirmUnblock, policyPath } from "./policy-change.js";
 /** @typedef {Type & { identifier: string, block: { expiresTime: number | null } }} Block */
 /** @typedef {{ types: Type[], cursor?: string }} Cursor The types that remain, and the position in the first. */
 
+/** The shortest time until an expiry reloads the list, because the browser's clock may be ahead. */
+const RELOAD_MS_MIN = 3_000;
+
 /** @returns {Promise<Type[]>} the types under which a customer has terms */
 async function listTypes() {
   const { policies, typesWithoutPolicy = [] } = await getJson("admin/policies");
   return [...typesWithoutPolicy, ...policies].filter((one) => one.binding !== null && (one.blocks || one.identifiers));
 }
 
-/** @param {Cursor} [position] */
-async function read(position) {
+/**
+ * @param {AbortSignal} signal
+ * @param {Cursor} [position]
+ */
+async function readBlocks(signal, position) {
   const { types, cursor } = position ?? { types: await listTypes() };
   const [first, ...rest] = types;
   if (!first) return { rows: [] };
   /** @type {{ identifiers: Block[], cursor?: string }} */
   const page = await getJson(withQuery(policyPath(first, "terms"), { binding: first.binding, cursor }));
   const rows = page.identifiers.filter(({ block }) => block).map((one) => ({ ...first, ...one }));
+  const expiryTime = Math.min(...rows.map(({ block }) => block.expiresTime ?? Infinity));
+  if (expiryTime < Infinity) schedule(Math.max(expiryTime - Date.now(), RELOAD_MS_MIN), signal, reload);
   return { rows, cursor: page.cursor ? { types, cursor: page.cursor } : rest.length > 0 && { types: rest } };
 }
 
@@ -41,9 +50,10 @@ export function mount(container, _route, signal) {
     { title: "Identifier", cell: (row) => customerLink({ ...row, name: undefined, id: undefined }) },
     { title: "Type", cell: (row) => [safeText(row.type), row.blocks && h("div", { class: "note" }, noPolicy)] },
     { title: "Binding", kind: "code", cell: (row) => row.binding },
-    { title: "Until", cell: ({ block }) => (block.expiresTime ? utcSecond(block.expiresTime) : "removed") },
+    { title: "Until", cell: ({ block }) => (block.expiresTime ? utcSecond(block.expiresTime) : "no end") },
     { title: "Actions", cell: (row) => button("Unblock…", () => confirmUnblock(row)) },
   ];
   const key = (/** @type {Block} */ row) => row;
+  const read = (/** @type {Cursor} */ position) => readBlocks(signal, position);
   fill(container, pagedList({ signal, read, key, columns, caption: "Blocks", none: "No customer is blocked." }));
 }

@@ -47,7 +47,7 @@ function confirmRelease(binding, { reservation, reserved }) {
     ],
     async apply(send) {
       await send("DELETE", withQuery(encodePath("reservations", reservation), { binding }));
-      return `The reservation ${reservation} was released.`;
+      return "The reservation was released.";
     },
   });
 }

@@ -1,7 +1,7 @@
 // @ts-check
 /** The dialogs that create, change and delete the plans of a policy. */
 
-import { toError, withQuery } from "../api.js";
+import { getJson, toError, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
 import { field, h, textInput } from "../dom.js";
 import { escapeText } from "../format.js";
@@ -32,10 +32,12 @@ export function editPlan(policy, plan) {
     const cap = limit.metered && capField(change);
     return h("fieldset", { class: "limit", name: toLimitKey(limit) }, legend, changeFields(limit, change), cap);
   });
+  const dropped = Object.keys(plan.limits).filter((key) => !groups.some(({ name }) => name === key));
   confirmChange(isNew ? "Create a plan?" : "Change this plan?", isNew ? "Create" : "Change", plan.name, {
     intro: [
       isNew ? "A plan" : subject(plan.name),
       " applies immediately to the customers who have it. An empty field keeps the value of the policy.",
+      dropped.length > 0 && ` The policy lacks these limits, so restore it first to keep them: ${escapeText(dropped.join(", "))}.`,
     ],
     fields: [isNew && field("Name", input), ...groups],
     /** @type {(send: Send, confirm?: boolean) => Promise<string>} */
@@ -45,9 +47,9 @@ export function editPlan(policy, plan) {
       const changes = groups.map(({ name, elements }) => [name, { ...readChange(elements), ...readCap(elements) }]);
       const limits = Object.fromEntries(changes.filter(([, change]) => JSON.stringify(change) !== "{}"));
       // A plan has no revision, so the node would replace one that the user has not seen.
-      const stored = serializePlan(await send("GET", withQuery(policyPath(policy), { binding })), name);
+      const stored = serializePlan(await getJson(withQuery(policyPath(policy), { binding })), name);
       if (stored !== (isNew ? undefined : serializePlan(policy, name))) {
-        const detail = isNew ? "A plan with this name already exists." : "Another user has changed this plan.";
+        const detail = isNew ? "A plan with this name already exists." : "The plan has changed since you opened it.";
         throw toError({ title: "Conflict", code: "revision_changed", detail });
       }
       await send("PUT", withQuery(policyPath(policy, "plans", name), { binding, confirm }), { body: { limits } });

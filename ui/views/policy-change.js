@@ -15,7 +15,7 @@ export const policyPath = ({ type }, ...rest) => `admin/policies/${encodePath(ty
 const explainConflict = (detail) => (error) => {
   throw error.status === 412 ? Object.assign(error, { title: "Conflict", detail }) : error;
 };
-const CHANGED = "Another user has changed this policy. Nothing was saved.";
+const CHANGED = "The policy has changed since you opened it, so this attempt saved nothing.";
 
 /**
  * Opens the dialog that edits a policy. If `policy` has no type, the user creates one, and chooses among `bindings`.

@@ -49,9 +49,9 @@ export function mount(container, { query }, signal) {
   const chooseMonth = () => (percent.disabled = month.value !== "");
   month.addEventListener("input", chooseMonth);
   chooseMonth();
-  const status = h("div", { role: "status" });
+  const statuses = h("div", {});
   const csvButton = (what, route, toQuery) =>
-    downloadButton(`Download ${what} as CSV`, status, async () => ({
+    downloadButton(`Download ${what} as CSV`, statuses.appendChild(h("div", { role: "status" })), async () => ({
       path: withQuery(route, { ...toQuery(readForm(form)), format: "csv" }),
       name: `${what}-${month.value || "current"}`,
     }));
@@ -60,7 +60,7 @@ export function mount(container, { query }, signal) {
     csvButton("credits", "grants", ({ binding, month }) => ({ binding, month })),
   );
   const values = readForm(form);
-  fill(container, form, downloads, status, periodList(values, signal), values.month && creditList(values, signal));
+  fill(container, form, downloads, statuses, periodList(values, signal), values.month && creditList(values, signal));
 }
 
 function periodList(values, signal) {
@@ -105,6 +105,8 @@ function summarizeMonth({ rows, cursor }) {
   const isOpen = rows.some(({ status }) => status === "open");
   return [
     isOpen && banner("warn", "Some periods are still open.", "Wait for their statements before you invoice."),
+    rows.some(({ incomplete }) => incomplete) &&
+      banner("warn", "Some periods are incomplete.", "A restore has lost usage, so the totals may be too low."),
     sums.size > 0 && staticTable("Overage to invoice", [...sums.values()], [typeColumn, limitColumn, ...amounts]),
   ];
 }

@@ -144,7 +144,7 @@ test("the policy editor creates, changes and deletes a policy, and rejects a con
   assert.equal((await check("user-1")).body.wouldDeny, true);
   await press(other, "Change…");
   await press(dialog(other), "Change");
-  await other.getByText(/Another user has changed/).waitFor();
+  await other.getByText(/has changed since you opened it/).waitFor();
   await press(dialog(other), "Cancel");
   await waitForPolicyRow(other, "api", "RATE_LIMITER", softText);
   await saveScreenshot(other, "policy-changed");
