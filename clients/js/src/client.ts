@@ -339,11 +339,12 @@ export class Client {
     if (onExpiry !== undefined) validateChoice("onExpiry", onExpiry, ["release", "charge"]);
     const body = { ttlMs, onExpiry, ...subject };
     const limiter = this.#limiter;
+    const wake = () => this.#waitQueues.wake(body, ctx);
     const sendReservation = () =>
       new Promise<ReservationResult>((resolve, reject) => {
         const lifetime = { sentMs: performance.now(), leftMs: ttlMs };
         const addReservation: Resolve = (result: RateLimitResult & { reservation?: Reservation }, held) => {
-          if (result.allowed) result.reservation = new Reservation(limiter, held!, checks, ctx, lifetime);
+          if (result.allowed) result.reservation = new Reservation(limiter, held!, checks, ctx, lifetime, wake);
           resolve(result as ReservationResult);
         };
         limiter.decide(body, options, addReservation, reject);

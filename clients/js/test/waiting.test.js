@@ -133,6 +133,30 @@ test("a queued caller keeps its own deadline and cancellation, and other calls d
   respond(ALLOWED);
 });
 
+test("a settlement wakes the first caller, also if its denial is still in flight", async (t) => {
+  for (const action of ["commit", "release"]) {
+    // The second denial goes to a caller that is certain to be in the queue.
+    const waitsMs = [undefined, 1, 3_000_000];
+    let count = 0;
+    let sendDenial;
+    const node = await startFakeNode(t, (request, response) => {
+      const reply = (result) => json(response, 200, { results: [result] });
+      if (request.url.startsWith("/settle")) return reply({ status: 200, state: "committed" });
+      const waitMs = waitsMs[count++];
+      if (waitMs === undefined) return reply({ status: 200, ...ALLOWED, reservation: `r-${count}` });
+      sendDenial = () => reply({ status: 429, ...denyFor(waitMs) });
+      if (count === 2 || action === "commit") sendDenial();
+    });
+    const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+    const { reservation } = await client.reserve(CHECK);
+    const waiting = client.reserve({ ...CHECK, waitMs: 3_600_000, signal: AbortSignal.timeout(60_000) });
+    await waitFor("the caller has retried", () => count === 3);
+    await reservation[action]();
+    if (action === "release") sendDenial();
+    assert.equal((await waiting).reservation.id, "r-4");
+  }
+});
+
 test("in a Worker, the calls of one request never wait for those of another", async (t) => {
   let count = 0;
   // The first request's calls sleep for an hour. A queue behind them would never be served.

@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -188,6 +189,54 @@ def test_queued_caller_keeps_its_own_deadline_and_cancellation(nodes: Nodes) -> 
             is_open.set()
             assert (await patient).allowed
             assert (front.cancelled(), cancelled.cancelled(), len(received)) == (True, True, 7)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["threads", "asyncio"])
+@pytest.mark.parametrize("action", ["commit", "release"])
+def test_settlement_ends_the_sleep_of_the_first_caller(
+    nodes: Nodes, kind: str, action: str
+) -> None:
+    # The second denial goes to a caller that is certain to be in the queue.
+    handlers = [deny(), deny(1), deny(500_000)]
+
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        if b'"action"' in request.body:
+            reply.json(200, {"results": [{"status": 200, "state": "committed"}]})
+        else:
+            (handlers.pop(0) if handlers else deny())(reply, request)
+
+    (node,) = nodes(respond)
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            _, held = await client.reserve("a", "t")
+            waiting = asyncio.create_task(client.reserve("a", "t", wait_s=600))
+            await asyncio.to_thread(wait_for, "a retry", lambda: not handlers)
+            await getattr(held, action)()
+            assert (await asyncio.wait_for(waiting, 60))[0].allowed
+
+    if kind == "asyncio":
+        asyncio.run(main())
+        return
+    with ThreadPoolExecutor() as pool, Client([node.endpoint], timeout_s=60) as client:
+        _, held = client.reserve_all([Check("a", "t")])
+        waiting = pool.submit(client.reserve_all, [Check("a", "t")], wait_s=600)
+        wait_for("a retry", lambda: not handlers)
+        getattr(held, action)()
+        assert waiting.result(60)[0].allowed
+
+
+def test_reserve_all_does_not_queue_behind_reserve(nodes: Nodes) -> None:
+    (node,) = nodes(deny(1, 500_000, 1))
+
+    async def main() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            single = asyncio.create_task(client.reserve("a", "t", wait_s=600))
+            await asyncio.to_thread(wait_for, "a retry", lambda: len(node.requests) == 2)
+            assert (await client.reserve_all([Check("a", "t")], wait_s=30))[0].allowed
+            single.cancel()
 
     asyncio.run(main())
 

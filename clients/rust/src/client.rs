@@ -239,7 +239,7 @@ impl Client {
             let sent_at = Instant::now();
             let Reserved { decision, reservation } = self.decide(&group).await?;
             let reservation = reservation.zip(group.expiry).map(|(one, (ttl_ms, _))| {
-                one.hand_over(group.checks, sent_at, Duration::from_millis(ttl_ms))
+                one.hand_over(&group, sent_at, Duration::from_millis(ttl_ms))
             });
             Ok(Reserved { decision, reservation })
         };

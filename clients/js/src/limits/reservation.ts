@@ -38,6 +38,7 @@ export class Reservation {
   readonly #checks: readonly Check[];
   readonly #ctx: WaitUntil | undefined;
   readonly #localHold: LocalHold | undefined;
+  readonly #onSettled: (() => void) | undefined;
   /** Unknown for a handle that was made from an id, until it is confirmed or extended. */
   #lifetime: Lifetime | undefined;
   /** Set only while `run` renews the reservation. */
@@ -56,6 +57,7 @@ export class Reservation {
     checks: readonly Check[],
     ctx: WaitUntil | undefined,
     lifetime?: Lifetime,
+    onSettled?: () => void,
   ) {
     this.id = typeof held === "string" ? held : LOCAL_ID;
     this.#localHold = typeof held === "string" ? undefined : held;
@@ -63,6 +65,7 @@ export class Reservation {
     this.#checks = checks;
     this.#ctx = ctx;
     this.#lifetime = lifetime;
+    this.#onSettled = onSettled;
   }
 
   /**
@@ -212,7 +215,7 @@ export class Reservation {
     this.#isSettled = true;
     try {
       if (this.id === LOCAL_ID) this.#settleLocally(settlement, isFirst);
-      else await this.#limiter.settlements.send(settlement, isFirst, this.#ctx);
+      else await this.#limiter.settlements.send({ ...settlement, onSettled: this.#onSettled }, isFirst, this.#ctx);
     } catch (error) {
       if (this.id === LOCAL_ID && endsCallback) abandonSettlement(settlement, error);
       // The end of the callback must still free the reservation, or report that it cannot.

@@ -33,6 +33,8 @@ export interface Settlement {
   mayBeSettled: boolean;
   /** The part of the recorded cost that was removed from `item`, and why the cluster rejected it. */
   unbilled?: { cost: Cost; reason: string };
+  /** Called when the cluster has acknowledged the settlement. */
+  readonly onSettled?: (() => void) | undefined;
 }
 
 const settlementFailures = new FailureLog("a reservation is not settled yet", "reservations are not settled yet");
@@ -103,6 +105,7 @@ export class Settlements {
     }
     this.outbox.acknowledgedMs = performance.now();
     this.outbox.delete(settlement);
+    settlement.onSettled?.();
   }
 
   /** Sends a settlement once. If that fails, updates its `mayBeSettled`. */

@@ -1,6 +1,6 @@
 /** Queues the denied calls that wait for the same limits, so that only the first of them polls the cluster. */
 
-import { IS_WORKERS, raceAbort, sleep } from "../util/platform.js";
+import { IS_WORKERS, raceAbort } from "../util/platform.js";
 import { validateInteger } from "../util/validate.js";
 import type { Check, RateLimitResult } from "./check.js";
 import type { DecisionBody } from "./limiter.js";
@@ -32,7 +32,18 @@ class WaitQueue {
   retryAtMs = 0;
   /** How many callers may ask without waiting for each other. */
   room = 0;
+  /** Resolves when one of the queue's reservations is settled, also while the first caller's check is in flight. */
+  settled!: Promise<void>;
+  wake!: () => void;
   #last: Promise<unknown> = Promise.resolve();
+
+  constructor() {
+    this.forgetSettlements();
+  }
+
+  forgetSettlements(): void {
+    this.settled = new Promise((resolve) => (this.wake = resolve));
+  }
 
   recordDenial(denial: RateLimitResult): void {
     this.denial = denial;
@@ -46,17 +57,11 @@ class WaitQueue {
     let leave!: () => void;
     const left = new Promise<void>((resolve) => (leave = resolve));
     this.#last = earlier.then(() => left);
-    let timer: ReturnType<typeof setTimeout> | undefined;
-    const reached = new Promise<boolean>((resolve) => {
-      timer = setTimeout(resolve, Math.max(0, Math.ceil(deadlineMs - performance.now())), false);
-      void earlier.then(() => resolve(true));
-    });
     let isFirst = false;
     try {
-      isFirst = await raceAbort(reached, signal);
+      isFirst = await raceTimer(earlier, deadlineMs - performance.now(), signal);
       return isFirst ? leave : undefined;
     } finally {
-      clearTimeout(timer);
       if (!isFirst) leave();
     }
   }
@@ -91,10 +96,9 @@ export class WaitQueues {
     let result = await ask();
     if (!mayRetry(result)) return result;
 
-    // A Worker may drop a request at any time, so only the calls with the same `ctx` can wait for each other.
-    const scope = IS_WORKERS ? (ctx ?? {}) : this;
+    const scope = this.#getScope(ctx);
     const queues = this.#byScope.get(scope) ?? new Map<string, WaitQueue>();
-    const key = JSON.stringify({ ...body, ttlMs: body.ttlMs !== undefined, onExpiry: undefined });
+    const key = buildKey(body);
     const queue = queues.get(key) ?? new WaitQueue();
     this.#byScope.set(scope, queues.set(key, queue));
     queue.callers++;
@@ -110,7 +114,8 @@ export class WaitQueues {
           leaveFront();
           leaveFront = undefined;
         }
-        await sleepUntil(queue.retryAtMs, deadlineMs, signal);
+        await sleepUntilRetry(queue, deadlineMs, signal);
+        if (leaveFront !== undefined) queue.forgetSettlements();
         result = await ask();
         if (!result.allowed) queue.recordDenial(result);
         else if (leaveFront !== undefined) {
@@ -124,15 +129,40 @@ export class WaitQueues {
       if (--queue.callers === 0) queues.delete(key);
     }
   }
+
+  /** Lets the first caller that waits with `body` ask at once, because such a reservation has been settled. */
+  wake(body: DecisionBody, ctx: object | undefined): void {
+    this.#byScope.get(this.#getScope(ctx))?.get(buildKey(body))?.wake();
+  }
+
+  #getScope(ctx: object | undefined): object {
+    // A Worker may drop a request at any time, so only the calls with the same `ctx` can wait for each other.
+    return IS_WORKERS ? (ctx ?? {}) : this;
+  }
 }
 
-async function sleepUntil(retryAtMs: number, deadlineMs: number, signal: AbortSignal | undefined): Promise<void> {
+function buildKey(body: DecisionBody): string {
+  return JSON.stringify({ ...body, ttlMs: body.ttlMs !== undefined, onExpiry: undefined });
+}
+
+/** Returns whether `event` happens within `waitMs`. */
+function raceTimer(event: Promise<unknown>, waitMs: number, signal: AbortSignal | undefined): Promise<boolean> {
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  const ended = new Promise<boolean>((resolve) => {
+    timer = setTimeout(resolve, Math.max(0, Math.ceil(waitMs)), false);
+    void event.then(() => resolve(true));
+  });
+  return raceAbort(ended, signal).finally(() => clearTimeout(timer));
+}
+
+async function sleepUntilRetry(queue: WaitQueue, deadlineMs: number, signal: AbortSignal | undefined): Promise<void> {
+  const { retryAtMs, settled } = queue;
   const pauseMs = retryAtMs - performance.now();
   if (pauseMs <= 0) return;
   // All processes receive the same retry time. Without jitter, the fastest connection would always win. Half of the
   // spare time is left for the callers behind this one.
   const jitterMsMax = Math.min(Math.max(JITTER_MS_MIN, pauseMs / 10), JITTER_MS_MAX, (deadlineMs - retryAtMs) / 2);
-  await sleep(pauseMs + Math.random() * jitterMsMax, signal);
+  await raceTimer(settled, pauseMs + Math.random() * jitterMsMax, signal);
 }
 
 /** Returns how many more calls with these checks fit into what an allowed one has left. */

@@ -142,6 +142,8 @@ class Atomic(NamedTuple):
     json: bytes
     ttl_ms: int | None = None
     on_expiry: OnExpiry = "charge"
+    is_list: bool = True
+    """Whether the caller passed a list, and so gets a result for each check."""
 
 
 @dataclass(slots=True)
@@ -233,7 +235,9 @@ def reserve(checks: ValidCheck | list[ValidCheck], ttl: Duration, on_expiry: OnE
         ttl_ms,
         validate_choice("on_expiry", on_expiry, OnExpiry).encode(),
     )
-    return Atomic(checks if isinstance(checks, list) else [checks], body, ttl_ms, on_expiry)
+    if isinstance(checks, list):
+        return Atomic(checks, body, ttl_ms, on_expiry)
+    return Atomic([checks], body, ttl_ms, on_expiry, is_list=False)
 
 
 def reserve_batch(cache: Cache, items: list[Atomic], key: str | None) -> BatchRequest[Reserved]:

@@ -38,6 +38,7 @@ UNACKNOWLEDGED_RESEND_S = KEY_TTL_MARGIN_S - 10
 BATCH_MAX = 250
 
 Execute = Callable[..., Awaitable[Any]]
+OnSettled = Callable[[Settlement], None]
 # An item of `POST /reserve/batch`, and its future from `release_unacknowledged_batch`.
 UnacknowledgedReservation = tuple[Json, Future[None]]
 
@@ -58,7 +59,10 @@ async def resend(
 
 
 async def send_settlements(
-    execute: Execute, batch: list[Settlement], deadline_s: float | None = None
+    execute: Execute,
+    on_settled: OnSettled,
+    batch: list[Settlement],
+    deadline_s: float | None = None,
 ) -> list[str | Exception]:
     """Returns the outcome of each settlement. The commit of a block whose cost is rejected is
     changed in place and sent again, so a later resend is also one without the rejected part.
@@ -70,9 +74,11 @@ async def send_settlements(
             again.append(index)
         elif isinstance(result, str):
             log_rejected_cost(settlement)
+            on_settled(settlement)
     if again:
         try:
-            outcomes = await send_settlements(execute, [batch[one] for one in again], deadline_s)
+            amended = [batch[one] for one in again]
+            outcomes = await send_settlements(execute, on_settled, amended, deadline_s)
         except (RuntimeError, TallykeepError) as error:
             outcomes = [error] * len(again)
         for index, outcome in zip(again, outcomes, strict=True):
@@ -171,8 +177,9 @@ def _is_in_doubt(outcome: object) -> bool:
 class Reports:
     """The charges and settlements that one client has yet to deliver."""
 
-    def __init__(self, execute: Execute, timeout_s: float) -> None:
+    def __init__(self, execute: Execute, on_settled: OnSettled, timeout_s: float) -> None:
         self._execute = execute
+        self._on_settled = on_settled
         self._timeout_s = timeout_s
         self._reset_state()
         _loop.reset_after_fork(self)
@@ -399,7 +406,7 @@ class Reports:
         while queued := list(self._settling.values()):
             batch = queued[:BATCH_MAX]
             try:
-                results = await send_settlements(self._execute, batch)
+                results = await send_settlements(self._execute, self._on_settled, batch)
             except (RuntimeError, TallykeepError) as error:
                 # `close` must not wait for a timeout for each further batch.
                 batch = queued if self._is_closing else batch

@@ -24,7 +24,7 @@ from ._http import Response
 from ._nodes import Nodes
 from ._reports import Reports, has_expired, is_superseded, send_settlements
 from ._settings import Settings, validate_wait
-from ._waiting import Decided, WaitQueue, wait_for_turn
+from ._waiting import Decided, WaitQueue, wait_for_turn, wake
 from .errors import OutageError, RequestError, TallykeepError
 from .results import Decision
 
@@ -62,7 +62,7 @@ class _LoopState:
             Batches(reserve, partial(session._reserve, lane), timeout_s, loop, release)
             for lane in LANES
         ]
-        settle = partial(send_settlements, execute)
+        settle = partial(send_settlements, execute, session._wake_waiting)
         self.settlements = Batches[Settlement, str](
             lambda items, _: items, settle, timeout_s, loop, session._resend_failed
         )
@@ -87,7 +87,7 @@ class Session:
     def __init__(self, settings: Settings) -> None:
         self.timeout_s = settings.timeout_s
         self.settings = settings
-        self.reports = Reports(self.execute, self.timeout_s)
+        self.reports = Reports(self.execute, self._wake_waiting, self.timeout_s)
         self.fallback = Fallback(settings, self.reports)
         # The function that interrupts each running `with` block, with the id of its process.
         self.open_blocks: dict[Callable[[], Awaitable[None]], int] = {}
@@ -347,6 +347,10 @@ class Session:
     def _release_unclaimed(self, atomic: Atomic, outcome: Reserved | Exception) -> None:
         if isinstance(outcome, tuple) and outcome[1] is not None:
             self.reports.settle(Settlement(outcome[1], "release", checks=atomic.checks))
+
+    def _wake_waiting(self, settlement: Settlement) -> None:
+        for state in list(self._states.values()):
+            wake(state.wait_queues, settlement.checks)
 
     def _resend_failed(self, settlement: Settlement, outcome: str | Exception) -> None:
         if isinstance(outcome, Exception):

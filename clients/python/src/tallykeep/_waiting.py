@@ -4,6 +4,7 @@ import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable, MutableMapping, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from . import _clock
@@ -29,6 +30,9 @@ class WaitQueue:
         self.retry_at_s = 0.0
         # How many callers may ask without waiting for each other.
         self.room: float = 0
+        # Set if one of the queue's reservations was settled since the last retry was sent.
+        self.settled = asyncio.Event()
+        self.loop = asyncio.get_running_loop()
 
     def record_denial(self, result: Decided) -> None:
         self.denial, self.room = result, 0
@@ -43,6 +47,15 @@ class WaitQueue:
             return False
 
 
+def wake(queues: MutableMapping[object, WaitQueue], checks: Sequence[ValidCheck]) -> None:
+    """Lets the first callers that wait to reserve ``checks`` ask at once. It is thread-safe."""
+    for is_list in (False, True):
+        if queue := queues.get(_build_key(checks, is_list=is_list, is_reservation=True)):
+            # The loop may have been closed.
+            with suppress(RuntimeError):
+                queue.loop.call_soon_threadsafe(queue.settled.set)
+
+
 async def wait_for_turn(
     queues: MutableMapping[object, WaitQueue],
     decide: Callable[[Any, None], Awaitable[Decided]],
@@ -55,9 +68,10 @@ async def wait_for_turn(
     if not _may_retry(result, deadline_s):
         return result
     checks = item.checks if isinstance(item, Atomic) else [item]
-    # Each kind of call has its own form of a denial.
-    kind = type(item), isinstance(item, Atomic) and item.ttl_ms is None
-    queue = queues.setdefault((kind, *(one.json for one in checks)), WaitQueue())
+    is_list = isinstance(item, Atomic) and item.is_list
+    is_reservation = isinstance(item, Atomic) and item.ttl_ms is not None
+    key = _build_key(checks, is_list=is_list, is_reservation=is_reservation)
+    queue = queues.setdefault(key, WaitQueue())
     queue.record_denial(result)
     is_first = False
     try:
@@ -70,7 +84,8 @@ async def wait_for_turn(
                 queue.room -= 1
                 queue.front.release()
                 is_first = False
-            await _sleep_until(queue.retry_at_s, deadline_s)
+            await _sleep_until(queue.retry_at_s, deadline_s, queue.settled)
+            queue.settled.clear()
             result = await decide(item, None)
             if not _get_decision(result).allowed:
                 queue.record_denial(result)
@@ -83,6 +98,11 @@ async def wait_for_turn(
             queue.front.release()
 
 
+def _build_key(checks: Sequence[ValidCheck], *, is_list: bool, is_reservation: bool) -> object:
+    # Each kind of call has its own form of a denial.
+    return is_list, is_reservation, *(one.json for one in checks)
+
+
 def _get_decision(result: Decision | tuple[Decision, object]) -> Decision:
     return result[0] if isinstance(result, tuple) else result
 
@@ -92,12 +112,14 @@ def _may_retry(result: Decided, deadline_s: float) -> bool:
     return wait_ms is not None and wait_ms / 1000 < deadline_s - _clock.monotonic()
 
 
-async def _sleep_until(retry_at_s: float, deadline_s: float) -> None:
+async def _sleep_until(retry_at_s: float, deadline_s: float, settled: asyncio.Event) -> None:
     if (pause_s := retry_at_s - _clock.monotonic()) > 0:
         # Without the random delay, the process with the lowest latency would get every turn. Half
         # of the spare time is left for the callers behind this one.
         jitter_s = min(max(JITTER_S_MIN, pause_s / 10), JITTER_S_MAX, (deadline_s - retry_at_s) / 2)
-        await asyncio.sleep(pause_s + random.uniform(0, jitter_s))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause_s + random.uniform(0, jitter_s)):
+                await settled.wait()
 
 
 def _count_room(checks: Sequence[ValidCheck], decision: Decision) -> float:

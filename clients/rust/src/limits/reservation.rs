@@ -9,13 +9,14 @@ use tokio::time::Instant;
 
 use crate::api;
 use crate::error::{Error, Result};
-use crate::limits::check::Check;
+use crate::limits::check::Group;
 use crate::limits::confirmation::{self, ReservationError};
 use crate::limits::fallback::Bill;
 use crate::limits::limiter::{Cost, Decision};
 use crate::limits::renewal::{self, Renewal};
 use crate::limits::settlement::{Action, Estimate, Settlement};
 use crate::limits::unacknowledged::Released;
+use crate::limits::waiting::{Key, build_key};
 use crate::transport::calls::Calls;
 
 /// The id of every reservation that the fallback has made.
@@ -62,6 +63,8 @@ pub struct Reservation {
     runtime: Option<Handle>,
     /// Empty for a handle made from an id.
     reserved: Vec<Estimate>,
+    /// The queue that the settlement wakes. Unknown for a handle made from an id.
+    queue: Option<Key>,
     recorded: Option<Cost>,
     renewal: Option<Renewal>,
     on_drop: Option<Action>,
@@ -103,6 +106,7 @@ impl Reservation {
             location,
             runtime: Handle::try_current().ok(),
             reserved: Vec::new(),
+            queue: None,
             recorded: None,
             renewal: None,
             on_drop: Some(Action::Release),
@@ -119,8 +123,9 @@ impl Reservation {
     }
 
     /// Prepares the handle for the application: the reservation is renewed, and a drop commits it.
-    pub(crate) fn hand_over(mut self, checks: &[Check<'_>], since: Instant, ttl: Duration) -> Self {
-        self.reserved = checks.iter().map(Estimate::from).collect();
+    pub(crate) fn hand_over(mut self, group: &Group<'_>, since: Instant, ttl: Duration) -> Self {
+        self.reserved = group.checks.iter().map(Estimate::from).collect();
+        self.queue = Some(build_key(group));
         self.on_drop = Some(Action::CommitFailed);
         self.start_renewal(since, ttl);
         self
@@ -231,7 +236,8 @@ impl Reservation {
     ) -> impl Future<Output = Result<()>> + use<> {
         self.on_drop = None;
         let (cost, reserved) = (self.recorded.take(), std::mem::take(&mut self.reserved));
-        let settlement = Settlement::new(self.location.clone(), action, cost, reserved, may_amend);
+        let (location, queue) = (self.location.clone(), self.queue.take());
+        let settlement = Settlement::new(location, action, cost, reserved, queue, may_amend);
         let calls = Arc::clone(&self.calls);
         // The current runtime is preferred, because the reservation's own may be idle or gone.
         let started = match Handle::try_current().ok().or(self.runtime.take()) {

@@ -19,6 +19,7 @@ use crate::limits::limiter::Cost;
 use crate::limits::report::{Usage, UsageInDoubt, log_partial_bill};
 use crate::limits::reservation::Location;
 use crate::limits::unacknowledged::Released;
+use crate::limits::waiting::Key;
 use crate::local_log::{self, COMMITS, Mark, USAGE_TARGET};
 use crate::transport::calls::{Calls, RESEND_PAUSE};
 use crate::transport::request::json;
@@ -61,6 +62,8 @@ pub(crate) struct Settlement {
     action: Action,
     cost: Option<Cost>,
     reserved: Vec<Estimate>,
+    /// The queue of the callers that may be waiting for this settlement.
+    queue: Option<Key>,
     /// Whether the cost was only recorded, so that a rejected part of it is left out.
     may_amend: bool,
     /// The parts that were left out of the cost, and the first reason.
@@ -78,6 +81,7 @@ impl Settlement {
         action: Action,
         cost: Option<Cost>,
         reserved: Vec<Estimate>,
+        queue: Option<Key>,
         may_amend: bool,
     ) -> Self {
         Self {
@@ -85,6 +89,7 @@ impl Settlement {
             action,
             cost,
             reserved,
+            queue,
             may_amend,
             rejected: None,
             result: None,
@@ -301,6 +306,9 @@ impl Settlement {
                     Err(error) => Err(error),
                 };
             }
+        }
+        if let (Ok(()), Some(key)) = (&result, &self.queue) {
+            calls.wait_queues.wake(key);
         }
         self.result = Some(result.clone());
         (result, unknown)

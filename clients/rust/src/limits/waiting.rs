@@ -1,11 +1,13 @@
 //! Queues the denied calls that wait for the same limits, so that only the first of them polls the cluster.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::{self, Handle};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{MutexGuard, Notify};
+use tokio::time::{Instant, timeout};
 
 use crate::error::Result;
 use crate::limits::check::{Check, Group};
@@ -17,10 +19,16 @@ use crate::transport::request::json;
 /// The bounds of the largest random addition to a wait, which is otherwise a tenth of the wait.
 const JITTER_MIN: Duration = Duration::from_millis(5);
 const JITTER_MAX: Duration = Duration::from_secs(1);
+/// How long after the retry time the other callers stop waiting for the first, whose future may not be polled.
+const STALL: Duration = Duration::from_secs(1);
 
 /// The checks, and the kind of call. Each runtime has its own queues, because one that is not running would stall the
 /// callers of the others.
-type Key = (runtime::Id, Vec<u8>);
+pub(crate) type Key = (runtime::Id, Vec<u8>);
+
+pub(crate) fn build_key(group: &Group<'_>) -> Key {
+    (Handle::current().id(), json(&(group.checks, group.is_list, group.expiry.is_some())))
+}
 
 /// The queues of one client. Each exists while it has callers.
 #[derive(Default)]
@@ -31,12 +39,15 @@ struct Queue {
     /// The caller that polls holds this lock, which is fair.
     front: tokio::sync::Mutex<()>,
     state: Mutex<State>,
+    /// Ends the first caller's sleep, or prevents the next one if its check is in flight.
+    settled: Notify,
 }
 
 #[derive(Default)]
 struct State {
     /// The latest denial.
     denial: Decision,
+    /// The retry time, or when the queue last moved.
     retry_at: Option<Instant>,
     /// How many callers may ask without waiting for each other.
     room: u64,
@@ -75,14 +86,16 @@ impl WaitQueues {
             return Ok(reserved);
         }
         let member = self.join(group);
-        let Queue { front, state } = &*member.queue;
+        let queue @ Queue { state, settled, .. } = &*member.queue;
         let give_up = || Ok(Reserved { decision: lock(state).denial.clone(), reservation: None });
         lock(state).record_denial(&reserved.decision);
         let mut turn = None;
         while may_retry(&reserved.decision) {
             if turn.is_none() {
-                let Ok(guard) = timeout(left(), front.lock()).await else { return give_up() };
-                turn = (!lock(state).take_room()).then_some(guard);
+                let Ok(guard) = timeout(left(), queue.reach_front()).await else {
+                    return give_up();
+                };
+                turn = guard;
             }
             let pause = lock(state).retry_at.map(|at| at.duration_since(Instant::now()));
             if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
@@ -90,22 +103,32 @@ impl WaitQueues {
                 // Without jitter, the process that is closest to the leader would get every turn. Half of the spare
                 // time is left for the callers behind this one.
                 let jitter_max = (pause / 10).clamp(JITTER_MIN, JITTER_MAX).min(spare / 2);
-                sleep(pause + jitter_max.mul_f64(fastrand::f64())).await;
+                let pause = pause + jitter_max.mul_f64(fastrand::f64());
+                let _ = timeout(pause, settled.notified()).await;
+                // The jitter must not count towards a stall.
+                lock(state).retry_at = Some(Instant::now());
             }
             reserved = decide().await?;
             let mut state = lock(state);
             if !reserved.decision.allowed {
                 state.record_denial(&reserved.decision);
             } else if turn.is_some() {
-                (state.room, state.retry_at) = (count_room(group.checks, &reserved.decision), None);
+                state.room = count_room(group.checks, &reserved.decision);
+                state.retry_at = Some(Instant::now());
             }
         }
         Ok(reserved)
     }
 
+    /// Lets the first caller of a queue ask at once, because one of its reservations has been settled.
+    pub(crate) fn wake(&self, key: &Key) {
+        if let Some((queue, _)) = lock(&self.0).get(key) {
+            queue.settled.notify_one();
+        }
+    }
+
     fn join(&self, group: &Group<'_>) -> Member<'_> {
-        let key =
-            (Handle::current().id(), json(&(group.checks, group.is_list, group.expiry.is_some())));
+        let key = build_key(group);
         let mut queues = lock(&self.0);
         let (queue, callers) = queues.entry(key.clone()).or_default();
         *callers += 1;
@@ -113,9 +136,25 @@ impl WaitQueues {
     }
 }
 
+impl Queue {
+    /// Waits until this caller may ask. Returns no guard if there is room for it, or if the queue has stalled.
+    async fn reach_front(&self) -> Option<MutexGuard<'_, ()>> {
+        let mut reached = pin!(self.front.lock());
+        loop {
+            let retry_at = lock(&self.state).retry_at;
+            let left = retry_at.map_or(STALL, |at| (at + STALL).duration_since(Instant::now()));
+            match timeout(left, &mut reached).await {
+                Ok(guard) => return (!lock(&self.state).take_room()).then_some(guard),
+                Err(_) if left.is_zero() => return None,
+                Err(_) => {}
+            }
+        }
+    }
+}
+
 impl State {
     fn record_denial(&mut self, denial: &Decision) {
-        let retry_at = find_pause(denial).and_then(|pause| Instant::now().checked_add(pause));
+        let retry_at = Instant::now().checked_add(find_pause(denial).unwrap_or_default());
         *self = Self { denial: denial.clone(), retry_at, room: 0 };
     }
 

@@ -9,8 +9,19 @@ use serde_json::json;
 use tallykeep_client::{Check, Client, ErrorKind, OnExpiry};
 
 use crate::fake::{FakeNode, Reply, allow};
+use crate::wait::wait_for;
 
 const LONG: Duration = Duration::from_secs(600);
+
+fn reply(result: &serde_json::Value) -> Reply {
+    Reply::Complete(200, String::new(), json!({"results": [result]}).to_string())
+}
+
+fn deny(reset_time_ms: usize, wait_ms: usize) -> Reply {
+    reply(&json!({
+        "status": 429, "allowed": false, "remaining": 0, "resetTime": reset_time_ms, "retryAfterMs": wait_ms,
+    }))
+}
 
 /// Returns a fake node and a client for it. The node denies the first three calls with a retry delay of `wait_ms`.
 async fn start_denying(wait_ms: Option<u64>) -> (FakeNode, Client) {
@@ -110,12 +121,8 @@ async fn queued_caller_gets_the_latest_denial_at_its_deadline_and_outlives_a_dro
     let node = FakeNode::start(|index, _| match index {
         // The first caller's retry hangs. The next two requests are the first checks of the others.
         1 => Reply::Hang,
-        0..4 => {
-            let denial = json!({
-                "status": 429, "allowed": false, "remaining": 0, "resetTime": index, "retryAfterMs": 1,
-            });
-            Reply::Complete(200, String::new(), json!({"results": [denial]}).to_string())
-        }
+        // Their retry times are so late that the queue does not count as stalled before the deadline.
+        0..4 => deny(index, 1 + 1_000 * index),
         _ => allow(),
     })
     .await;
@@ -131,11 +138,59 @@ async fn queued_caller_gets_the_latest_denial_at_its_deadline_and_outlives_a_dro
     };
     let first = spawn(LONG);
     receive(2).await;
-    let hurried = spawn(Duration::from_secs(2));
+    let hurried = spawn(Duration::from_secs(3));
     receive(3).await;
     let patient = spawn(LONG);
     let denial = hurried.await.unwrap();
     assert_eq!((denial.allowed, denial.reset_time_ms, node.requests().len()), (false, 3, 4));
     first.abort();
     assert!(patient.await.unwrap().allowed);
+}
+
+#[tokio::test]
+async fn settlement_ends_the_sleep_of_the_first_caller() {
+    for is_released in [false, true] {
+        let node = FakeNode::start(|index, _| match index {
+            // The second denial goes to a caller that is certain to be in the queue.
+            1 => deny(1, 1),
+            2 => deny(1, 500_000),
+            3 => reply(&json!({"status": 200, "state": "committed"})),
+            _ => reply(&json!({
+                "status": 200, "allowed": true, "remaining": 0, "resetTime": 1, "reservation": "r-1",
+            })),
+        })
+        .await;
+        let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+        let reserve = async |client: Client| {
+            let reserved = client.reserve(Check::new("a", "t"), LONG, OnExpiry::Release).await;
+            reserved.unwrap().reservation.unwrap()
+        };
+        let held = reserve(client.clone()).await;
+        let waiting = tokio::spawn(reserve(client.with_wait(LONG)));
+        wait_for("the caller has retried", async || node.requests().len() == 3).await;
+        match is_released {
+            true => held.release().await.unwrap(),
+            false => drop(held),
+        }
+        wait_for("the caller is allowed", async || waiting.is_finished()).await;
+        assert_eq!(waiting.await.unwrap().into_id(), "r-1");
+    }
+}
+
+#[tokio::test]
+async fn caller_passes_a_first_caller_that_is_not_polled() {
+    let node = FakeNode::start(|index, _| match index {
+        0 | 2 => deny(1, 1),
+        1 => Reply::Hang,
+        _ => allow(),
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+    let client = client.with_wait(LONG / 10);
+    let mut first = Box::pin(client.check(Check::new("a", "t")));
+    tokio::select! {
+        _ = &mut first => panic!("the retry has no response"),
+        () = wait_for("the first caller retries", async || node.requests().len() == 2) => {}
+    }
+    assert!(client.check(Check::new("a", "t")).await.unwrap().allowed);
 }
