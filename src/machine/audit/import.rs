@@ -23,59 +23,44 @@ use super::{EntryReader, EntryRecord};
 use crate::audit::{self, head, redaction};
 use crate::command::{Import, ImportedEntry};
 use crate::format::RUNS_MAX;
-use crate::object::{ObjectState, Run, Shard, TimeRegression};
+use crate::object::{NamespaceId, ObjectId, ObjectState, Run, Shard, TimeRegression};
 use crate::outcome::{ImportStatus, Rejection};
 use crate::table::View;
 use crate::{SINCE_0_6, Transaction, keys};
 
-/// Looks up entries in one shard, in ascending order.
-struct Lookup<'a> {
-    shard: u64,
-    last_key: SortKey<'a>,
-    /// The search in each run. Each continues where it ended, so that a sorted import reads a block once.
-    cursors: Vec<RunCursor>,
-}
-
+/// A search for ascending keys in one run. It continues where it ended, so that it reads a block once.
 struct RunCursor {
+    /// The run. Its first sequence number advances past the entries that sort before the last key.
+    run: Run,
     entries: EntryReader,
-    /// The entries of the run before this sequence number sort before the last key.
-    sequence: u64,
-}
-
-/// How an imported entry relates to the entries of its shard.
-enum Position<'a> {
-    /// This entry has the same time and id.
-    Duplicate(EntryRecord<'a>),
-    /// It sorts before the shard's last entry.
-    Earlier,
-    /// It sorts after the shard's last entry.
-    Last,
 }
 
 /// Imports entries in order, and returns the status of each.
 pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<ImportStatus>> {
     let now_ms = tx.now_ms();
     let retention_ms = tx.settings.retention_ms;
-    let mut lookup = None::<Lookup<'_>>;
+    let duplicates = find_duplicates(tx, &import.entries)?;
+    let mut added = BTreeMap::new();
     let mut full = BTreeMap::new();
     let mut grown = BTreeSet::new();
-    let placed = import.entries.iter().map(|entry| {
+    let placed = import.entries.iter().zip(duplicates).map(|(entry, duplicate)| {
+        if let Some(status) = duplicate {
+            return Ok(status);
+        }
+        let (object, sort_key) = locate(entry);
+        if let Some(body) = added.get(&(object, sort_key)) {
+            let conflict = ImportStatus::Rejected(Rejection::ImportConflict);
+            return Ok(if *body == &entry.body { ImportStatus::Present } else { conflict });
+        }
         let known = audit::find_object(&tx.rows, &entry.object)?;
         let mut begins_run = false;
         if let Some(record) = &known {
             let ObjectState::Shard(shard) = &record.state else {
                 return Ok(ImportStatus::Rejected(Rejection::OtherClass));
             };
-            let key = (entry.at_ms, entry_id(&entry.body));
-            lookup.take_if(|lookup| lookup.shard != shard.number || key < lookup.last_key);
-            let lookup = lookup.get_or_insert_with(|| Lookup::new(shard.number));
-            match lookup.locate(&tx.rows, shard, key)? {
-                Position::Duplicate(stored) => return compare_duplicate(tx, &stored, entry),
-                Position::Earlier if !has_room_for_run(tx, shard, entry.day) => {
-                    return Ok(ImportStatus::Rejected(Rejection::ImportOrder));
-                }
-                Position::Earlier => begins_run = true,
-                Position::Last => {}
+            begins_run = is_before_last(&tx.rows, shard, sort_key)?;
+            if begins_run && !has_room_for_run(tx, shard, entry.day) {
+                return Ok(ImportStatus::Rejected(Rejection::ImportOrder));
             }
         }
         if let Err(rejection) =
@@ -83,7 +68,6 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         {
             return Ok(ImportStatus::Rejected(rejection));
         }
-        let object = (entry.object.namespace, entry.object.id);
         if let Some(&rejection) = full.get(&object) {
             return Ok(ImportStatus::Rejected(rejection));
         }
@@ -112,6 +96,7 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
                 begin_run(shard, entry.at_ms);
             }
         }
+        added.insert((object, sort_key), &entry.body);
         let ImportedEntry { object, day, at_ms, indexed, body } = entry;
         let indexed = indexed.each_ref().map(Option::as_deref);
         let entry = EntryRecord::new(*at_ms, indexed, tx.entry_salt(body), body);
@@ -126,6 +111,46 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         head::record_head_if_changed(tx, &key, Event::Imported)?;
     }
     Ok(placed)
+}
+
+/// Returns an entry's object, and its order within a run.
+fn locate(entry: &ImportedEntry) -> ((NamespaceId, ObjectId), SortKey<'_>) {
+    ((entry.object.namespace, entry.object.id), (entry.at_ms, entry_id(&entry.body)))
+}
+
+/// Returns the status of each entry whose time and id are already stored. They are looked up in ascending order, because an
+/// unsorted request would otherwise search every run again for each entry.
+fn find_duplicates(
+    tx: &mut Transaction,
+    entries: &[ImportedEntry],
+) -> io::Result<Vec<Option<ImportStatus>>> {
+    let mut statuses = vec![None; entries.len()];
+    let mut sorted = Vec::from_iter(entries.iter().map(locate).zip(0..));
+    sorted.sort_unstable();
+    for of_object in sorted.chunk_by(|((object, _), _), ((next, _), _)| object == next) {
+        let (_, first) = of_object[0];
+        let Some(shard) = audit::load_shard(&tx.rows, &entries[first].object)? else { continue };
+        let to_cursor = |run| RunCursor { run, entries: EntryReader::new(shard.number) };
+        let mut cursors = Vec::from_iter(shard.sorted_runs().map(to_cursor));
+        for &((_, key), index) in of_object {
+            for cursor in &mut cursors {
+                if let Some(sequence) = cursor.seek(&tx.rows, key)? {
+                    let stored = cursor.entries.get(&tx.rows, sequence)?;
+                    statuses[index] = Some(compare_duplicate(tx, &stored, &entries[index])?);
+                    break;
+                }
+            }
+        }
+    }
+    Ok(statuses)
+}
+
+/// Returns true if `key` sorts before the shard's last entry.
+fn is_before_last(view: &dyn View, shard: &Shard, (at_ms, id): SortKey<'_>) -> io::Result<bool> {
+    if at_ms != shard.last_ms {
+        return Ok(at_ms < shard.last_ms);
+    }
+    Ok(id < entry_id(EntryReader::new(shard.number).body(view, shard.next_sequence - 1)?))
 }
 
 /// Returns true if the shard of `day` can have another run.
@@ -179,62 +204,23 @@ fn compare_duplicate(
     Ok(ImportStatus::Present)
 }
 
-impl<'a> Lookup<'a> {
-    fn new(shard: u64) -> Self {
-        Self { shard, last_key: (0, b""), cursors: Vec::new() }
-    }
-
-    fn locate(
-        &mut self,
-        view: &dyn View,
-        shard: &Shard,
-        key: SortKey<'a>,
-    ) -> io::Result<Position<'_>> {
-        self.last_key = key;
-        let mut is_earlier = false;
-        for (index, run) in shard.sorted_runs().enumerate() {
-            if index == self.cursors.len() {
-                let entries = EntryReader::new(shard.number);
-                self.cursors.push(RunCursor { entries, sequence: run.first_sequence });
-            }
-            match self.cursors[index].seek(view, run, key)? {
-                Ok(sequence) => {
-                    return self.cursors[index]
-                        .entries
-                        .get(view, sequence)
-                        .map(Position::Duplicate);
-                }
-                Err(sequence) => is_earlier = sequence < run.next_sequence,
-            }
-        }
-        Ok(if is_earlier { Position::Earlier } else { Position::Last })
-    }
-}
-
 impl RunCursor {
-    /// Advances to `key`, and returns what [`EntryReader::binary_search`] would return for the whole run.
-    fn seek(
-        &mut self,
-        view: &dyn View,
-        run: Run,
-        key: SortKey<'_>,
-    ) -> io::Result<Result<u64, u64>> {
+    /// Advances to `key`, and returns the sequence number of the entry with that key, if the run has one.
+    fn seek(&mut self, view: &dyn View, key: SortKey<'_>) -> io::Result<Option<u64>> {
+        let Run { first_sequence, next_sequence, first_ms, last_ms } = &mut self.run;
         // Most entries are outside most runs.
-        if key.0 < run.first_ms {
-            return Ok(Err(run.first_sequence));
-        }
-        if key.0 > run.last_ms {
-            return Ok(Err(run.next_sequence));
+        if !(*first_ms..=*last_ms).contains(&key.0) {
+            return Ok(None);
         }
         // The entry is probably close to the last one, so the search widens gradually.
         let mut width = 1u64;
         loop {
-            let end = self.sequence.saturating_add(width).min(run.next_sequence);
-            let found = self.entries.binary_search(view, self.sequence..end, key)?;
+            let end = first_sequence.saturating_add(width).min(*next_sequence);
+            let found = self.entries.binary_search(view, *first_sequence..end, key)?;
             let (Ok(sequence) | Err(sequence)) = found;
-            self.sequence = sequence;
-            if sequence < end || end == run.next_sequence {
-                return Ok(found);
+            *first_sequence = sequence;
+            if sequence < end || end == *next_sequence {
+                return Ok(found.ok());
             }
             width = width.saturating_mul(16);
         }
