@@ -28,7 +28,7 @@ function limitFields(limit) {
   const group = h(
     "fieldset",
     { class: "limit", "aria-label": "Limit", onchange: () => disableUnusedFields(group.elements) },
-    field("Name", textInput("label", limit.name, { placeholder: "optional" })),
+    field("Name", textInput("label", limit.name, { placeholder: "required if metered" })),
     field("Amount", numberInput("requests", limit.requests, { min: 0, required: true })),
     field("Per", numberInput("window", length, { required: true })),
     field("Unit", select({ name: "unit" }, UNIT_OPTIONS, limit.period ?? UNITS_MS[unit])),

@@ -148,7 +148,7 @@ export function confirmBlock(rule) {
 
 export function confirmUnblock(rule) {
   confirmChange("Unblock this customer?", "Unblock", rule.identifier, {
-    intro: [subject(rule.identifier), " is no longer blocked under the type ", subject(rule.type), "."],
+    intro: [subject(rule.identifier), " will no longer be blocked under the type ", subject(rule.type), "."],
     async apply(send) {
       await changeTerms(send, rule, { remove: ["block"] });
       return "The block was removed.";
@@ -185,7 +185,7 @@ export function setTerm({ rule, policy: { plans }, limiter }) {
 export function removeTerm(rule, { title, removal }) {
   confirmChange("Remove this term?", "Remove", rule.identifier, {
     isDanger: true,
-    intro: [subject(rule.identifier), " loses the term ", subject(title), ", and keeps all others."],
+    intro: [subject(rule.identifier), " loses the term ", subject(title), " at once, which can lower their limits. All other terms stay."],
     async apply(send, confirm) {
       await changeTerms(send, rule, removal, confirm);
       return "The term was removed.";

@@ -84,7 +84,7 @@ function periodList(values, signal) {
     columns: [
       ...ACCOUNT_COLUMNS,
       { title: "Billed", kind: "wide", cell: (row) => usageBar(row.total, row.allowance, row.credits?.closing) },
-      { title: "Credits", kind: "number", cell: (row) => formatCount(row.credits?.closing) },
+      { title: "Credits left", kind: "number", cell: (row) => formatCount(row.credits?.closing) },
       numberColumn("Overage"),
       { title: "Status", cell: ({ status, incomplete }) => (incomplete ? `${status}, incomplete` : status) },
       { title: "Period ends", kind: "brief", cell: (row) => (month ? row.lastDate : timeTag(row.endTime)) },
