@@ -443,7 +443,10 @@ mod tests {
                 // debug assertions.
                 let name = argument.get_long().unwrap_or(argument.get_id().as_str());
                 assert!(names.insert(name), "{path} --{name}");
-                if !argument.is_positional() {
+                // The options of `import` name the column of a field instead of its value.
+                let is_column =
+                    argument.get_value_names().is_some_and(|names| names[0].starts_with("/COLUMN"));
+                if !argument.is_positional() && !is_column {
                     let takes_values = argument.get_action().takes_values();
                     let value = if takes_values { argument.get_value_names() } else { None };
                     let first =

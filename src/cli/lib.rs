@@ -117,7 +117,7 @@ pub enum Command {
     ///
     /// The command runs until you stop it, or until its output is closed. See docs/operations/inspect.md.
     Tail(tail::Args),
-    /// Import the rows of a table or an export, with their original ids and times.
+    /// Import a table or an export, with its original ids and times.
     ///
     /// Each entry is added to the log of its own day. Entries that were already imported are not added again, so you
     /// can repeat the command. See docs/guide/import.md.
