@@ -3,28 +3,30 @@
 import json
 import os
 import subprocess
+from pathlib import Path
+from typing import Any
 
 from tallykeep_testing import BINARY, ROOT
-from tallykeep_testing.installed import installed_cluster
+from tallykeep_testing.installed import InstalledCluster, installed_cluster
 from tallykeep_testing.markdown import code_blocks
 
 
-def read_scripts(name):
+def read_scripts(name: str) -> list[str]:
     return code_blocks((ROOT / f"docs/guide/recipes/{name}.md").read_text(), "sh")
 
 
-def run(script, folder, **variables):
+def run(script: str, folder: Path, **variables: str) -> None:
     path = f"{os.path.dirname(BINARY)}:{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path, **variables}
     command = ["bash", "-e", "-o", "pipefail", "-c", script]
     subprocess.run(command, cwd=folder, env=environment, check=True, timeout=120)
 
 
-def create_admin_url(cluster):
+def create_admin_url(cluster: InstalledCluster) -> str:
     return cluster.create_token("admin", options=["--connection-string"])
 
 
-def describe_policies(cluster):
+def describe_policies(cluster: InstalledCluster) -> dict[str, Any]:
     policies = json.loads(cluster.run("policy", "list", "--json"))["policies"]
     return {
         one["type"]: (one["limits"], [(plan["name"], plan["limits"]) for plan in one["plans"]])
@@ -32,7 +34,7 @@ def describe_policies(cluster):
     }
 
 
-def test_production_gets_the_policies_and_plans_of_staging(tmp_path):
+def test_production_gets_the_policies_and_plans_of_staging(tmp_path: Path) -> None:
     save, send = read_scripts("copy-policies")
     with installed_cluster(1) as staging, installed_cluster(1) as production:
         credits = "credits=0/month,timezone=Europe/Berlin,metered,soft,overage=5"
@@ -50,7 +52,7 @@ def test_production_gets_the_policies_and_plans_of_staging(tmp_path):
         assert len(describe_policies(production)["a b/c"][1]) == 1
 
 
-def test_new_plan_replaces_no_pending_cancellation(tmp_path):
+def test_new_plan_replaces_no_pending_cancellation(tmp_path: Path) -> None:
     (script,) = read_scripts("replace-plan")
     with installed_cluster(1) as cluster:
         cluster.run("policy", "put", "studio", "credits=0/month,metered")
@@ -67,7 +69,7 @@ def test_new_plan_replaces_no_pending_cancellation(tmp_path):
             if pending:
                 cluster.run("terms", "plan", "studio", customer, *pending)
 
-        def list_pending():
+        def list_pending() -> dict[str, Any]:
             listed = json.loads(cluster.run("terms", "list", "studio", "--json"))["identifiers"]
             return {one["identifier"]: one["pendingPlan"] for one in listed}
 
