@@ -96,7 +96,8 @@ export function confirmChange(title, verb, name, { intro, fields, apply, isDange
     notice.classList.remove("pending");
     if (session.aborted) {
       // The details belong to the token that has sent the change.
-      const outcome = error?.code === "unknown_outcome" ? "may have been applied" : error ? "has failed" : "was applied";
+      const outcome =
+        error?.code === "unknown_outcome" ? "may have been applied" : error ? "has failed" : "was applied";
       fill(notice, heading, h("p", {}, `The change ${outcome}.`));
     } else if (!error) {
       fill(notice, heading, h("p", {}, text), warnings);

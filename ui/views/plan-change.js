@@ -37,7 +37,8 @@ export function editPlan(policy, plan) {
     intro: [
       isNew ? "A plan" : subject(plan.name),
       " applies immediately to the customers who have it. An empty field keeps the value of the policy.",
-      dropped.length > 0 && ` The policy lacks these limits, so restore it first to keep them: ${escapeText(dropped.join(", "))}.`,
+      dropped.length > 0 &&
+        ` The policy lacks these limits, so restore it first to keep them: ${escapeText(dropped.join(", "))}.`,
     ],
     fields: [isNew && field("Name", input), ...groups],
     /** @type {(send: Send, confirm?: boolean) => Promise<string>} */

@@ -185,7 +185,12 @@ export function setTerm({ rule, policy: { plans }, limiter }) {
 export function removeTerm(rule, { title, removal }) {
   confirmChange("Remove this term?", "Remove", rule.identifier, {
     isDanger: true,
-    intro: [subject(rule.identifier), " loses the term ", subject(title), " at once, which can lower their limits. All other terms stay."],
+    intro: [
+      subject(rule.identifier),
+      " loses the term ",
+      subject(title),
+      " at once, which can lower their limits. All other terms stay.",
+    ],
     async apply(send, confirm) {
       await changeTerms(send, rule, removal, confirm);
       return "The term was removed.";

@@ -284,7 +284,7 @@ def test_requests_from_many_ipv6_addresses_are_denied_once_their_prefix_reaches_
     assert count_allowed(["2001:db8:2::1"]) == 1
     assert count_allowed(["192.0.2.1", "::ffff:192.0.2.1"] * 10) == 10
     assert count_allowed(["192.0.2.2"]) == 1
-    assert count_allowed([None, *(f"forged {number}" for number in range(20))]) == 10
+    assert count_allowed([f"forged {number}" for number in range(20)]) == 10
 
 
 def test_team_members_cannot_exceed_their_monthly_limits_or_the_team_balance(

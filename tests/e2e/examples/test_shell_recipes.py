@@ -55,7 +55,7 @@ def test_production_gets_the_policies_and_plans_of_staging(tmp_path: Path) -> No
 def test_new_plan_replaces_no_pending_cancellation(tmp_path: Path) -> None:
     (script,) = read_scripts("replace-plan")
     with installed_cluster(1) as cluster:
-        cluster.run("policy", "put", "studio", "credits=0/month,metered")
+        cluster.run("policy", "put", "studio", "minute=60/1m", "credits=0/month,metered")
         for plan in ["free", "pro", "team"]:
             cluster.run("plans", "put", "studio", plan, "credits=1000")
         for customer, plan, pending in [
