@@ -108,10 +108,10 @@ async function searchBinding(binding, query, { policies, typesWithoutPolicy = []
   const types = new Set([...known, ...sampled.slice(0, sample.cursor ? SAMPLE_TYPES_MAX : 0)].filter(Boolean));
   const waiting = [
     ...[...types].map((type) => ({ name: `${type}:${identifier}` })),
-    ...sample.objects.filter(({ name }) => name === identifier || name?.endsWith(`:${identifier}`)),
+    ...sample.objects.filter(({ name }) => name?.endsWith(`:${identifier}`)),
     ...denied,
     ...(query.binding === binding && (query.name || query.id) ? [query] : []),
-    { name: identifier },
+    sample.objects.find(({ name }) => name === identifier) ?? { name: identifier },
   ];
   // A path cannot contain the names `.` and `..`, so such a limiter is found only by its id.
   const toPath = ({ name, id }) =>

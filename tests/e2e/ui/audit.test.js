@@ -268,7 +268,8 @@ test("follow mode shows each new audit entry exactly once", async () => {
 test("rows that were imported late are counted, and make no older entry look new", async () => {
   const importRows = (...times) => {
     const entries = times.map((timestamp) => ({ id: "row", timestamp, type: "imported", action: `at-${timestamp}` }));
-    return send(endpoint, "/admin/import", { entries });
+    const headers = { "Content-Type": "application/json" };
+    return fetch(`${endpoint}/admin/import`, { method: "POST", headers, body: JSON.stringify({ entries }) });
   };
   const dayMs = 86_400_000;
   const startTime = (Math.floor(Date.now() / dayMs) - 1) * dayMs;
