@@ -1,6 +1,6 @@
 /**
  * Tests that the page shows only what is true: the results of changes, nothing of an earlier token or view, the current
- * state, and input as it was meant. `.ci/run` runs this file, so it must take less than a minute.
+ * state, and correctly parsed input. `.ci/run` runs this file, so it must take less than a minute.
  */
 
 import assert from "node:assert/strict";

@@ -19,7 +19,7 @@ def network_of(address: str | None, prefix_length: int = 64) -> str:
     ignored. Text that is not an address maps to ``unknown``, and shares one counter.
 
     Raises:
-        ValueError: the address is empty or None, as it is for every request on a Unix socket.
+        ValueError: the address is empty or None. Requests on a Unix socket have no address.
     """
     if not address:
         raise ValueError(

@@ -1,7 +1,7 @@
 //! `tallykeep import`: loads the rows of a table or an export into the audit log, with their ids and times.
 //!
 //! The files are read once, in bounded memory, and sorted together by time and id, because each entry that is out of order
-//! begins a new sorted run, and a day has only so many (`machine/audit/import.rs`). Meanwhile the cluster validates every
+//! begins a new sorted run, and a day may have only 256 (`machine/audit/import.rs`). Meanwhile the cluster validates every
 //! row, so that an invalid row is found before anything is loaded. Then the entries are sent, one request after the other.
 //! Each request can be retried at any node, because existing entries are not added twice.
 

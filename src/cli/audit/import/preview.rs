@@ -13,7 +13,7 @@ use super::rows::Entry;
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Preview {
-    /// The first valid row, as it is stored.
+    /// The first valid row, in its stored form.
     pub first_entry: Option<Box<RawValue>>,
     /// The earliest and the latest timestamp, in ms since the Unix epoch.
     pub time_range: Option<[u64; 2]>,
