@@ -1,4 +1,4 @@
-"""Compares this build with other builds, on three nodes each."""
+"""Compares this build with other builds."""
 
 import contextlib
 from dataclasses import replace
@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 import arrivals
+import reports
 from customers import ACTIVE, CALLERS, METERED, WITHOUT_TERMS, create_policy, sign_up
 from load import IDENTIFIERS, Load, compare, wrk
 from scenarios import Testbed, grant_credits
@@ -53,7 +54,8 @@ def format_tables(results):
 def _start(testbed, table, name, binary, library=None):
     """Starts a build's cluster, and returns its loads for a table."""
     say(f"starting {name}")
-    nodes = testbed.nodes(name, binary=binary, environment=testbed.disk.environment)
+    count = 1 if TABLES[table] is usage else 3
+    nodes = testbed.nodes(name, binary=binary, count=count, environment=testbed.disk.environment)
     return TABLES[table](testbed, nodes, library)
 
 
@@ -96,4 +98,8 @@ def terms(testbed, nodes, library):
     yield unmetered("checks without terms, always new", identifiers=ALWAYS_NEW)
 
 
-TABLES = {table.__name__: table for table in (random_arrivals, callers, slow_syncs, terms)}
+def usage(_testbed, nodes, _library):
+    return reports.list_loads(nodes)
+
+
+TABLES = {table.__name__: table for table in (random_arrivals, callers, slow_syncs, terms, usage)}

@@ -61,6 +61,16 @@ def accounts(nodes, policy, numbers):
     _send(nodes, "/check/batch", "checks", debit, numbers, b'"status":200')
 
 
+def statements(nodes, policy, time_s, numbers):
+    """Charges each customer in `numbers` in a period that has ended, which writes a statement at once."""
+    time_ms = int(time_s * 1000)
+
+    def charge(number):
+        return f'{{"identifier":"{BENCH_PREFIX}{number}","type":"{policy}","time":{time_ms}}}'
+
+    _send(nodes, "/charge/batch", "charges", charge, numbers, b'"status":200')
+
+
 def post_each(nodes, path, fields, numbers):
     """Posts `fields` to `path` for each identifier in `numbers`.
 

@@ -65,6 +65,8 @@ class Load:
     # The time until the load's effects expire. Each round follows an unmeasured run of this length,
     # so that it starts in the steady state. A pause of this length then protects the next load.
     expiry_s: int = 0
+    # Whether a lone caller needs the long warm-up for a just-in-time compiler.
+    has_jit: bool = True
 
     def __str__(self):
         return f"{self.name}, {self.callers} at a time"
@@ -237,7 +239,8 @@ def _warm_up(load, seconds):
     for runs in range(1, WARM_UPS_MAX + 1):
         report = _run(load, seconds, verify=True)
         requests += report["requests"]
-        is_warm = load.callers > 1 or requests >= LONE_WARM_UP_REQUESTS or runs >= LONE_WARM_UPS_MAX
+        is_compiled = requests >= LONE_WARM_UP_REQUESTS or runs >= LONE_WARM_UPS_MAX
+        is_warm = load.callers > 1 or not load.has_jit or is_compiled
         if is_warm and _is_as_intended(load, report, 0.005):
             return
     raise Failure(f"{load}: {report}")

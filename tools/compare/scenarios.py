@@ -11,6 +11,7 @@ from functools import cached_property, partial
 import apart
 import arrivals
 import fill
+import reports
 from load import BATCH_CHECKS, IDENTIFIERS, PRICE, Application, Disk, Load, compare, pipelines, wrk
 from nodes import Nodes
 from peers import Etcd, Postgres, Valkey, Workerd
@@ -24,6 +25,9 @@ CALLERS = (1, 16, 256)
 # The number of concurrent batch requests.
 BATCHES = 24
 APART_CALLERS = 48
+ATOMIC_CALLERS = 64
+# This many entries of `fill.entries` make an export of 129 MB.
+EXPORT_ENTRIES = 292_000
 # The credits with which each customer starts.
 GRANT = 10**10
 # The names of the workloads that appear in the benchmark table of README.md.
@@ -224,9 +228,21 @@ def distant(testbed):
         yield Load(f"etcd {where}", etcd.servers, APART_CALLERS, theirs)
 
 
+def slow_paths(testbed):
+    nodes = testbed.nodes(count=1)
+    yield from reports.list_loads(nodes)
+    fill.entries(nodes, 0, EXPORT_ENTRIES)
+    for language, start in (("Node", testbed.node), ("asyncio", testbed.python)):
+        export = start("tallykeep-export", nodes.urls())
+        yield Load(f"export of 129 MB, {language}", nodes, 1, export.run, has_jit=False)
+        for name, client in (("two checks", "two-checks"), ("`checkAll` of two", "check-all")):
+            application = start(f"tallykeep-{client}", nodes.urls())
+            yield Load(f"{name}, {language}", nodes, ATOMIC_CALLERS, application.run)
+
+
 SCENARIOS = {
     scenario.__name__: scenario
-    for scenario in (node, python, credits, random_arrivals, server, distant)
+    for scenario in (node, python, credits, random_arrivals, server, distant, slow_paths)
 }
 
 

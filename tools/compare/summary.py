@@ -23,6 +23,7 @@ def format_tables(results):
         "random_arrivals": ("Debits at random times", _format_arrivals),
         "server": ("Without our clients", _format_speed),
         "distant": (f"Nodes {ROUND_TRIP_MS} ms apart", _format_latency),
+        "slow_paths": ("Reports, exports and atomic checks", _format_costs),
     }
     parts, shares = [], []
     for scenario, rows in results.items():
@@ -98,6 +99,16 @@ def _format_latency(rows):
         for row in rows
     ]
     return table(["", "p50 in round trips", "range", "p50 ms", "p99 ms"], cells, left=1)
+
+
+def _format_costs(rows):
+    cells = []
+    for row in rows:
+        cpu_ms = [median(row["rounds"], name) / 1000 for name in ("load_cpu_us", "servers_cpu_us")]
+        times = [*_spread(row, "p50_ms"), *map(figure, cpu_ms)]
+        cells.append([row["name"], str(row["callers"]), *times])
+    header = ["", "callers", "p50 ms", "range", "client's CPU ms", "node's CPU ms"]
+    return table(header, cells, left=1)
 
 
 def _medians(row, *names):

@@ -76,6 +76,28 @@ const CLIENTS = {
     };
   },
 
+  "tallykeep-two-checks"() {
+    const tallykeep = new Client({ endpoints: addresses, fallback: "deny" });
+    return () => async (identifier) => {
+      const results = await Promise.all(buildPair(identifier).map((check) => tallykeep.check(check)));
+      return results.every((result) => result.allowed);
+    };
+  },
+
+  "tallykeep-check-all"() {
+    const tallykeep = new Client({ endpoints: addresses, fallback: "deny" });
+    return () => async (identifier) => (await tallykeep.checkAll({ checks: buildPair(identifier) })).allowed;
+  },
+
+  "tallykeep-export"() {
+    const tallykeep = new Client({ endpoints: addresses });
+    return () => async () => {
+      let bytes = 0;
+      for await (const chunk of await tallykeep.export({ format: "ndjson" })) bytes += chunk.length;
+      return bytes > 0;
+    };
+  },
+
   "postgres-debit"() {
     const call = connectToPostgres();
     return () => (identifier) => call("debit", identifier, PRICE);
@@ -102,6 +124,10 @@ const CLIENTS = {
       (response) => response.length > 0,
     ),
 };
+
+function buildPair(identifier) {
+  return ["user", "team"].map((type) => ({ identifier, type, limits: LIMIT }));
+}
 
 function loadScript(redis) {
   return redis.script("LOAD", readFileSync(new URL("fixed_window.lua", import.meta.url), "utf8"));

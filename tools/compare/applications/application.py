@@ -19,6 +19,7 @@ CLIENT, *ADDRESSES = sys.argv[1:]
 REQUESTS, WINDOW_MS = 1_000_000_000, 60_000
 SCRIPT = Path(__file__).with_name("fixed_window.lua").read_text(encoding="utf-8")
 CONNECTIONS_MAX = 256
+LIMIT, PAIR = {"requests": REQUESTS, "window_ms": WINDOW_MS}, ("user", "team")
 
 
 # Each factory below returns an async function that sends one check, and returns true if the server
@@ -41,6 +42,35 @@ def tallykeep_asyncio():
         return result.allowed and result.counted
 
     return check
+
+
+def tallykeep_two_checks():
+    client = tallykeep.AsyncClient(ADDRESSES, fallback="deny")
+
+    async def check(identifier):
+        calls = (client.check(identifier, type_, **LIMIT) for type_ in PAIR)
+        return all(await asyncio.gather(*calls))
+
+    return check
+
+
+def tallykeep_check_all():
+    client = tallykeep.AsyncClient(ADDRESSES, fallback="deny")
+
+    async def check(identifier):
+        return await client.check_all([tallykeep.Check(identifier, it, **LIMIT) for it in PAIR])
+
+    return check
+
+
+def tallykeep_export():
+    client = tallykeep.AsyncClient(ADDRESSES)
+
+    async def export(_identifier):
+        async with client.export("ndjson") as chunks:
+            return sum([len(chunk) async for chunk in chunks]) > 0
+
+    return export
 
 
 def redis_blocking():
@@ -79,6 +109,9 @@ def redis_asyncio_waitaof():
 CLIENTS = {
     "tallykeep": tallykeep_blocking,
     "tallykeep-asyncio": tallykeep_asyncio,
+    "tallykeep-two-checks": tallykeep_two_checks,
+    "tallykeep-check-all": tallykeep_check_all,
+    "tallykeep-export": tallykeep_export,
     "redis": redis_blocking,
     "redis-asyncio": redis_asyncio,
     "redis-asyncio-waitaof": redis_asyncio_waitaof,
