@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use tallykeep_machine::{Command, Outcome};
+use tallykeep_machine::{Command, Operation, Outcome};
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_trace::RequestSpan;
 
@@ -25,10 +25,27 @@ pub(super) struct Callers {
     pub(super) leader: Option<u64>,
 }
 
+/// The outcome of a command, with the command.
+pub(super) type Reply = Result<(Outcome, Proposed)>;
+
 struct Caller {
-    reply: oneshot::Sender<Result<Outcome>>,
+    reply: oneshot::Sender<Reply>,
     deadline: Instant,
     traced: Option<RequestSpan>,
+}
+
+/// A command that has its outcome. It is shared with its group, so that a caller needs no copy to explain a rejection.
+#[derive(Debug)]
+pub struct Proposed {
+    commands: Arc<Vec<Command>>,
+    position: usize,
+}
+
+impl Proposed {
+    /// Returns the command's operations.
+    pub fn operations(&self) -> &[Operation] {
+        self.commands[self.position].operations()
+    }
 }
 
 impl Callers {
@@ -119,8 +136,9 @@ impl Callers {
             let ended = Instant::now().into_std();
             traced.add_child("commit", self.began.into_std(), ended, self.leader);
         }
+        let proposed = || Proposed { commands: self.commands(), position };
         // The receiver is gone if the client has disconnected.
-        let _ = reply.send(result);
+        let _ = reply.send(result.map(|outcome| (outcome, proposed())));
     }
 }
 
@@ -141,7 +159,7 @@ mod tests {
 
     /// Creates one caller for each timeout in `seconds`. Returns the callers, and a receiver for
     /// each caller's result.
-    fn group(seconds: &[u64]) -> (Callers, Vec<oneshot::Receiver<Result<Outcome>>>) {
+    fn group(seconds: &[u64]) -> (Callers, Vec<oneshot::Receiver<Reply>>) {
         let since = Instant::now();
         let pending = (0..).zip(seconds).map(|(version, seconds)| {
             let (reply, receiver) = oneshot::channel();
@@ -158,7 +176,7 @@ mod tests {
         let (mut callers, receivers) = group(&[4, 1, 2]);
         let began = Instant::now();
         let results = receivers.into_iter().map(|receiver| async move {
-            let result = receiver.await.unwrap();
+            let result = receiver.await.unwrap().map(|(outcome, _)| outcome);
             (began.elapsed().as_secs(), result.map_err(|error| error.code))
         });
         let results = tokio::spawn(futures_util::future::join_all(results));
@@ -199,7 +217,8 @@ mod tests {
         assert_eq!(*callers.commands(), left);
         callers.reply_all(Ok(vec![Outcome::Done, Outcome::Raised { version: 2 }]));
         let results = futures_util::future::join_all(receivers).await;
-        let results: Vec<_> = results.into_iter().map(std::result::Result::unwrap).collect();
+        let results: Vec<_> =
+            results.into_iter().map(|result| result.unwrap().map(|(outcome, _)| outcome)).collect();
         let late = Err(nothing_done());
         assert_eq!(results, [Ok(Outcome::Done), late, Ok(Outcome::Raised { version: 2 })]);
     }

@@ -41,14 +41,15 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub use admission::run_for_client;
+pub use callers::Proposed;
 pub use file::NodeFile;
 pub use leader::{LeaderQueue, SubmitError};
 pub use observe::CheckCounts;
 pub use top_k::{Denials, LimiterDenials};
 
 use tallykeep_machine::{
-    Check, Command, IdempotencyKey, NamespaceId, NewEntry, ObjectRef, Operation, OperationResult,
-    Outcome, Settings, SettingsRecord,
+    Command, IdempotencyKey, NamespaceId, NewEntry, ObjectRef, Operation, OperationResult, Outcome,
+    Settings, SettingsRecord,
 };
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -61,6 +62,7 @@ use tallykeep_trace::{self, RequestSpan};
 use crate::bounds::{
     BULK_BYTES_MIN, BULK_GROUP_BYTES_MAX, COMMAND_BYTES_MAX, DEADLINE_MARGIN, GROUP_BYTES_MAX,
 };
+use callers::Reply;
 use groups::{Queue, QueueSender};
 use quota_warnings::QuotaWarnings;
 use top_k::TopK;
@@ -69,7 +71,7 @@ use top_k::TopK;
 struct Pending {
     command: Command,
     bytes: usize,
-    reply: oneshot::Sender<Result<Outcome>>,
+    reply: oneshot::Sender<Reply>,
     /// When the command was queued.
     since: Instant,
     /// The time by which the caller must get a result.
@@ -100,18 +102,6 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Applies a rate limit check. With an idempotency key, the check is applied only once.
-    ///
-    /// # Errors
-    /// As [`Proposer::execute`].
-    pub async fn check(
-        &self,
-        key: Option<IdempotencyKey>,
-        check: Check,
-    ) -> Result<OperationResult> {
-        self.execute(key, Operation::Check(check)).await
-    }
-
     /// Applies an operation through the Raft log. With an idempotency key, it is applied only once. A rejected
     /// operation changes nothing.
     ///
@@ -125,14 +115,28 @@ impl Proposer {
         key: Option<IdempotencyKey>,
         operation: Operation,
     ) -> Result<OperationResult> {
+        Ok(self.execute_and_keep(key, operation).await?.0)
+    }
+
+    /// Like [`Self::execute`], and also returns the operation.
+    ///
+    /// # Errors
+    /// As [`Proposer::execute`].
+    pub async fn execute_and_keep(
+        &self,
+        key: Option<IdempotencyKey>,
+        operation: Operation,
+    ) -> Result<(OperationResult, Proposed)> {
         let command = match key {
             None => Command::One(operation),
             Some(_) => Command::Several { key, operations: vec![operation] },
         };
-        match self.propose(command).await? {
-            Outcome::Several(mut results) if results.len() == 1 => Ok(results.remove(0)),
-            outcome => Ok(OperationResult { outcome, replayed: false }),
-        }
+        let (outcome, proposed) = self.propose_and_keep(command).await?;
+        let result = match outcome {
+            Outcome::Several(mut results) if results.len() == 1 => results.remove(0),
+            outcome => OperationResult { outcome, replayed: false },
+        };
+        Ok((result, proposed))
     }
 
     /// Applies operations atomically and in order, and returns their outcomes. With an idempotency key, each is applied
@@ -144,8 +148,8 @@ impl Proposer {
         &self,
         key: Option<IdempotencyKey>,
         operations: Vec<Operation>,
-    ) -> Result<Outcome> {
-        self.propose(Command::Several { key, operations }).await
+    ) -> Result<(Outcome, Proposed)> {
+        self.propose_and_keep(Command::Several { key, operations }).await
     }
 
     /// Appends an entry to the admin audit log. Works even if the disks are too full for clients' writes, so that
@@ -155,7 +159,7 @@ impl Proposer {
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
     pub async fn append_admin_entry(&self, entry: NewEntry) -> Result<Outcome> {
         self.node.check_quorum()?;
-        self.submit(Command::One(Operation::Log(entry))).await
+        Ok(self.submit(Command::One(Operation::Log(entry))).await?.0)
     }
 
     /// Replaces the cluster's settings if their current revision is `revision`, and otherwise returns a rejection as
@@ -245,13 +249,17 @@ impl Proposer {
     /// # Errors
     /// As [`Proposer::execute`]; `NotYetSupported` if a node does not support the command's version.
     pub async fn propose(&self, command: Command) -> Result<Outcome> {
+        Ok(self.propose_and_keep(command).await?.0)
+    }
+
+    async fn propose_and_keep(&self, command: Command) -> Reply {
         self.node.check_quorum()?;
         self.node.check_disk_space(command.on_low_disk())?;
         self.submit(command).await
     }
 
     /// Queues a command and waits for its outcome, until the request's deadline.
-    async fn submit(&self, command: Command) -> Result<Outcome> {
+    async fn submit(&self, command: Command) -> Reply {
         self.require_version(command.min_version()).await?;
         let bytes = codec::encoded_len(&command);
         if bytes > COMMAND_BYTES_MAX {
@@ -266,9 +274,10 @@ impl Proposer {
         let pending = Pending { command, bytes, reply, since, deadline, traced };
         queue.send(pending, || self.node.check_quorum()).await?;
         // No timer is needed here, because the queue or the group replies by the deadline.
-        let outcome = outcome.await.unwrap_or_else(|_| Err(Error::unknown_outcome()))?;
+        let (outcome, proposed) =
+            outcome.await.unwrap_or_else(|_| Err(Error::unknown_outcome()))?;
         observe::count_checks(&outcome);
-        Ok(outcome)
+        Ok((outcome, proposed))
     }
 
     /// Returns how full this node's fuller queue is, in percent of its request limit or its byte limit, whichever is higher.

@@ -307,7 +307,7 @@ impl Auditor<'_> {
         let operations = [entry].into_iter().chain(fillers).map(Operation::Log).collect();
         let id = u128::from(number).to_be_bytes();
         let key = IdempotencyKey { id, client: [1; 16], fingerprint: [0; 16], ttl_ms: None };
-        let outcome = match self.process.proposer.execute_all(Some(key), operations).await? {
+        let outcome = match self.process.proposer.execute_all(Some(key), operations).await?.0 {
             Outcome::Several(mut results) => results.swap_remove(0).outcome,
             rejection => rejection,
         };

@@ -169,13 +169,13 @@ async fn execute(
     let proposer = &process.proposer;
     let result = match *request {
         Request::Count { key: limiter } => {
-            proposer.check(key, workload::count_check(limiter)).await?
+            proposer.execute(key, Operation::Check(workload::count_check(limiter))).await?
         }
         Request::Limited { key: limiter } => {
-            proposer.check(key, workload::limited_check(limiter)).await?
+            proposer.execute(key, Operation::Check(workload::limited_check(limiter))).await?
         }
         Request::Contended { key: limiter } => {
-            proposer.check(key, workload::contended_check(limiter)).await?
+            proposer.execute(key, Operation::Check(workload::contended_check(limiter))).await?
         }
         Request::Reset { key: limiter } => proposer.execute(key, workload::reset(limiter)).await?,
         Request::Refund { key: limiter } => {

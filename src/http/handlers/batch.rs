@@ -22,6 +22,7 @@ use tallykeep_machine::{
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Error, Result};
+use tallykeep_propose::Proposed;
 
 use super::audit::entries;
 use super::limits::{check, fallback, rejections, reserve};
@@ -78,26 +79,18 @@ async fn check_each(
     items: Vec<Result<Check>>,
 ) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
     let policies = fallback::read_policy_limits(api, items.iter().flatten().collect()).await?;
-    Ok((decide_each(api, key, items, |check| check, Operation::Check).await?, policies))
+    let items = items.into_iter().map(|item| item.map(Operation::Check));
+    Ok((decide_each(api, key, items.collect()).await?, policies))
 }
 
-/// Executes checks or charges, and returns their results. The items are kept, because they explain rejections.
-async fn decide_each<T: Clone>(
+/// Executes checks or charges, and returns their results.
+async fn decide_each(
     api: &Api,
     key: Option<IdempotencyKey>,
-    items: Vec<Result<T>>,
-    as_check: fn(&T) -> &Check,
-    into_operation: fn(T) -> Operation,
+    items: Vec<Result<Operation>>,
 ) -> Result<Vec<CheckResult>> {
-    let operations = items.iter().map(|item| item.clone().map(into_operation));
-    let executed = execute_batch(api, key, operations.collect()).await?;
-    let results = items.into_iter().zip(executed).map(|(item, result)| match item {
-        Ok(item) => to_batch_result(result, |rejection| {
-            rejections::explain_check(api, as_check(&item), rejection)
-        }),
-        Err(error) => CheckResult::Failed(error::to_item_problem(&error)),
-    });
-    Ok(results.collect())
+    let explain = |operation: &Operation, why| rejections::explain_check(api, operation, 0, why);
+    execute_and_describe(api, key, items, |item| to_batch_result(item, explain)).await
 }
 
 /// `POST /charge/batch`: counts several charges.
@@ -105,9 +98,9 @@ pub(crate) async fn charge_batch(State(api): ApiState, request: WriteRequest) ->
     let WriteRequest { scope, key, body } = request;
     let items = body.parse_items(
         |text| Ok(parse_strict::<ChargeBatch>(text)?.charges.0),
-        |item| check::build_charge(&scope, parse_strict(item)?),
+        |item| check::build_charge(&scope, parse_strict(item)?).map(Operation::Charge),
     )?;
-    let results = decide_each(&api, key, items, |charge| &charge.check, Operation::Charge).await?;
+    let results = decide_each(&api, key, items).await?;
     Ok(json_response(&Results { results }))
 }
 
@@ -231,30 +224,43 @@ pub(super) async fn execute_batch(
     key: Option<IdempotencyKey>,
     items: Vec<Result<Operation>>,
 ) -> Result<Vec<Result<OperationResult>>> {
+    execute_and_describe(api, key, items, |item| item.map(|(result, _)| result)).await
+}
+
+/// Like [`execute_batch`], but maps each item's result and operation through `describe`.
+pub(super) async fn execute_and_describe<T>(
+    api: &Api,
+    key: Option<IdempotencyKey>,
+    items: Vec<Result<Operation>>,
+    describe: impl FnMut(Result<(OperationResult, &Operation)>) -> T,
+) -> Result<Vec<T>> {
     let mut operations = Vec::with_capacity(items.len());
     let items: Vec<Result<()>> =
         items.into_iter().map(|item| item.map(|operation| operations.push(operation))).collect();
     let count = operations.len();
-    let results = match count {
-        0 => Vec::new(),
+    let (results, proposed) = match count {
+        0 => (Vec::new(), None),
         _ => match api.proposer.execute_all(key, operations).await? {
-            Outcome::Several(results) if results.len() == count => results,
-            other => return Err(error::from_outcome(&other)),
+            (Outcome::Several(results), proposed) if results.len() == count => {
+                (results, Some(proposed))
+            }
+            (other, _) => return Err(error::from_outcome(&other)),
         },
     };
-    let mut results = results.into_iter();
+    let mut results = results.into_iter().zip(proposed.iter().flat_map(Proposed::operations));
     let next_result =
         |item: Result<()>| item.map(|()| results.next().expect("an outcome for each item"));
-    Ok(items.into_iter().map(next_result).collect())
+    Ok(items.into_iter().map(next_result).map(describe).collect())
 }
 
 /// Converts the outcome of a check to its batch result. `explain` returns the error for a rejection.
-fn to_batch_result(
-    result: Result<OperationResult>,
-    explain: impl FnOnce(Rejection) -> Error,
+fn to_batch_result<T>(
+    item: Result<(OperationResult, T)>,
+    explain: impl FnOnce(T, Rejection) -> Error,
 ) -> CheckResult {
-    let decided = result.and_then(|OperationResult { outcome, replayed }| {
-        Ok(check::to_check_result(&check::to_decision(outcome, explain)?, replayed))
+    let decided = item.and_then(|(OperationResult { outcome, replayed }, operation)| {
+        let decision = check::to_decision(outcome, |rejection| explain(operation, rejection))?;
+        Ok(check::to_check_result(&decision, replayed))
     });
     decided.unwrap_or_else(|error| CheckResult::Failed(error::to_item_problem(&error)))
 }
@@ -321,7 +327,11 @@ mod tests {
             ),
             (Err(Error::invalid_field("why")), problem(400, "Bad Request", "invalid_field", "why")),
         ] {
-            assert_eq!(json!(to_batch_result(result, error::from_rejection)), expected);
+            let item = result.map(|result| (result, ()));
+            assert_eq!(
+                json!(to_batch_result(item, |(), why| error::from_rejection(why))),
+                expected
+            );
         }
         let entry = executed(Outcome::Logged { id: [0x11; 16] }, false);
         assert_eq!(

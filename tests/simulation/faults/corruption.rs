@@ -12,6 +12,7 @@ use std::time::Duration;
 use rand::Rng;
 use tokio::time::{sleep, timeout};
 
+use tallykeep_machine::Operation;
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_raft::Leadership;
@@ -224,7 +225,7 @@ fn run_with_operator<F: Future<Output = ()>>(
 /// Sends a rate limit check to `host` as a test write. Returns whether the write was acknowledged.
 async fn write(host: &Host) -> bool {
     let Some(process) = host.process() else { return false };
-    process.proposer.check(None, workload::count_check(0)).await.is_ok()
+    process.proposer.execute(None, Operation::Check(workload::count_check(0))).await.is_ok()
 }
 
 #[test]

@@ -21,7 +21,7 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{Field, LimitDecision, Outcome};
+use tallykeep_machine::{Field, LimitDecision, Operation, Outcome};
 use tallykeep_primitives::limit::OnExpiry;
 use tallykeep_primitives::usage::{Action, Credits, Grant, Returned, UsageEntry};
 use tallykeep_query::limits::usage::{self, Period, Query};
@@ -414,7 +414,7 @@ pub async fn read_available(
     process: &Process,
     customer: &Customer,
 ) -> Result<LimitDecision, String> {
-    let result = process.proposer.check(None, customer.check(0)).await;
+    let result = process.proposer.execute(None, Operation::Check(customer.check(0))).await;
     let outcome = result.map_err(|error| error.message)?.outcome;
     let Outcome::Checked(decision) = outcome else {
         return Err(format!("a check returned {outcome:?}"));

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types::Change;
-use tallykeep_machine::{Table, View};
+use tallykeep_machine::{Operation, Table, View};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_primitives::error::{Code, Error};
 use tallykeep_propose::bounds::IN_FLIGHT_MAX;
@@ -117,7 +117,10 @@ fn follower_that_receives_no_log_entries_is_not_ready() {
         wait_for_readiness(host, true).await;
         cluster.network.drop_inbound(host.id);
         let proposer = cluster.leader().process().expect("the node is running").proposer.clone();
-        proposer.check(None, workload::count_check(0)).await.expect("the others are a majority");
+        proposer
+            .execute(None, Operation::Check(workload::count_check(0)))
+            .await
+            .expect("the others are a majority");
         wait_for_readiness(host, false).await;
         for _ in 0..1000 {
             sleep(POLL_INTERVAL).await;
@@ -181,7 +184,8 @@ fn requests_get_a_response_by_their_deadline_while_disks_stall() {
                 let proposer = host.process().expect("the node is running").proposer.clone();
                 pending.spawn(async move {
                     let sent = Instant::now();
-                    let result = proposer.check(None, workload::count_check(0)).await;
+                    let result =
+                        proposer.execute(None, Operation::Check(workload::count_check(0))).await;
                     (sent.elapsed(), result.map_err(|error| error.code).err())
                 });
             }
@@ -211,7 +215,12 @@ fn queued_writes_are_rejected_as_soon_as_the_majority_is_lost() {
             let process = cluster.leader().process().expect("the node is running");
             let write = || {
                 let proposer = process.proposer.clone();
-                async move { proposer.check(None, workload::count_check(0)).await.map(drop) }
+                async move {
+                    proposer
+                        .execute(None, Operation::Check(workload::count_check(0)))
+                        .await
+                        .map(drop)
+                }
             };
             write().await.expect("the cluster is healthy");
             for follower in cluster.followers() {
@@ -255,7 +264,7 @@ fn leadership_transfer_to_draining_node_is_rejected() {
         assert_eq!(lead.expect_err("the target is draining").code, Code::NotCaughtUp);
         process
             .proposer
-            .check(None, workload::count_check(0))
+            .execute(None, Operation::Check(workload::count_check(0)))
             .await
             .expect("the leader is unchanged");
         assert_eq!(cluster.leader().id, leader.id);
@@ -279,8 +288,9 @@ fn delayed_follower_replies_do_not_let_a_deposed_leader_serve_stale_reads() {
                 cluster.network.slow_down(other.id, old.id, 400);
             }
             let proposer = process.proposer.clone();
-            let pending =
-                tokio::spawn(async move { proposer.check(None, workload::count_check(0)).await });
+            let pending = tokio::spawn(async move {
+                proposer.execute(None, Operation::Check(workload::count_check(0))).await
+            });
             sleep(Duration::from_millis(10)).await;
             cluster.network.reject(old.id);
             let is_leader = |host: &&&Host| matches!(leadership(host), Leadership::Local { .. });
@@ -290,7 +300,10 @@ fn delayed_follower_replies_do_not_let_a_deposed_leader_serve_stale_reads() {
                     break new.process().expect("the node is running");
                 }
             };
-            new.proposer.check(None, workload::count_check(0)).await.expect("two are a majority");
+            new.proposer
+                .execute(None, Operation::Check(workload::count_check(0)))
+                .await
+                .expect("two are a majority");
             let newest = new.node.read(cells).await.expect("the new leader serves reads");
             if let Ok(read) = process.node.read(cells).await {
                 assert!(read == newest, "in round {round}, a read misses an acknowledged write");
@@ -310,7 +323,10 @@ pub async fn measure_failover(cluster: &Cluster, without_power: bool) -> Duratio
         host.process().expect("the node is running").node.cluster_status().await;
     }
     let proposer = leader.process().expect("the node is running").proposer.clone();
-    proposer.check(None, workload::count_check(0)).await.expect("the cluster is healthy");
+    proposer
+        .execute(None, Operation::Check(workload::count_check(0)))
+        .await
+        .expect("the cluster is healthy");
     assert!(leader.kill(without_power));
     let started_at = Instant::now();
     let others = || cluster.hosts.iter().filter(|host| host.id != leader.id);

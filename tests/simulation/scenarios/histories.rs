@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use tallykeep_machine::{Snapshot, Table, keys};
+use tallykeep_machine::{Operation, Snapshot, Table, keys};
 use tallykeep_primitives::integrity::IntegrityFault;
 use tallykeep_query::{Filter, Walk};
 use tallykeep_storage::Quarantine;
@@ -183,7 +183,7 @@ fn node_that_applies_an_entry_differently_detects_divergence_and_rebuilds() {
             sleep(SECOND).await;
             lock(&diverged.disk.state).read.rows.delete(Table::Cell, &cell);
             let proposer = leader.process().expect("the node is running").proposer.clone();
-            proposer.check(None, check).await.expect("all nodes are running");
+            proposer.execute(None, Operation::Check(check)).await.expect("all nodes are running");
             // The follower's state now differs from the leader's. The follower must reject reads even if the leader is
             // the faulty node, so that clients never see both states.
             let reads = follower.process().expect("the node is running").node.reads().clone();

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types::Change;
+use tallykeep_machine::Operation;
 use tallykeep_primitives::error::Code;
 
 use crate::environment::host::{Host, NODES};
@@ -61,7 +62,7 @@ impl Cluster {
 
 async fn write(host: &Host) -> bool {
     let proposer = host.process().expect("the node is running").proposer.clone();
-    proposer.check(None, workload::count_check(0)).await.is_ok()
+    proposer.execute(None, Operation::Check(workload::count_check(0))).await.is_ok()
 }
 
 /// A follower that cannot connect to the leader may start an election only if a peer also suspects that the leader is

@@ -5,6 +5,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
+use tallykeep_machine::Operation;
+
 use crate::environment::host::Host;
 use crate::faults::lasting::highest_term;
 use crate::faults::planted::Planted;
@@ -26,7 +28,7 @@ enum Loss {
 
 async fn is_served(host: &Host) -> bool {
     let proposer = host.process().expect("the node is running").proposer.clone();
-    proposer.check(None, workload::count_check(0)).await.is_ok()
+    proposer.execute(None, Operation::Check(workload::count_check(0))).await.is_ok()
 }
 
 /// Sends checks to all nodes, and asserts that they stay ready under the same leader.

@@ -85,7 +85,11 @@ impl Cluster {
     async fn count(&self) -> Duration {
         let began = Instant::now();
         let leader = self.leader().process().expect("the node is running");
-        leader.proposer.check(None, workload::count_check(0)).await.expect("the check is decided");
+        leader
+            .proposer
+            .execute(None, Operation::Check(workload::count_check(0)))
+            .await
+            .expect("the check is decided");
         began.elapsed()
     }
 

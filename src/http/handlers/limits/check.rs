@@ -21,6 +21,7 @@ use tallykeep_primitives::bounds::TIME_MS_MAX;
 use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::scopes::Scopes;
+use tallykeep_propose::Proposed;
 
 use super::{addresses, rejections};
 use crate::base::error::{self, HttpResult, Problem};
@@ -75,15 +76,15 @@ pub(crate) async fn check(
     let WriteRequest { scope, key, body } = request;
     let check = build_check(&scope, body.parse(parse_check)?)?;
     let mut subject = api.tail.capture_subject(&check.object, &check.identifier);
-    let result = api.proposer.check(key, check.clone()).await;
     let mut is_guide = matches!(check.limits.own().map(|own| &own[..]), Some([limit]) if limit.is_basic_fixed_window());
-    if let Ok(OperationResult { outcome: Outcome::Checked(decision), .. }) = &result {
+    let result = api.proposer.execute_and_keep(key, Operation::Check(check)).await;
+    if let Ok((OperationResult { outcome: Outcome::Checked(decision), .. }, _)) = &result {
         tail::record_decisions(subject.as_mut_slice(), slice::from_ref(decision));
         // The guide has no blocks, and its form could express neither their reason nor an endless wait.
         is_guide &= decision.limit_decision.reason != Some(DenialReason::Blocked);
     }
     let form = if is_guide { ResponseForm::Guide } else { form };
-    let response = to_check_response(&api, result, &check, form);
+    let response = to_check_response(&api, result, form);
     Ok(tail::attach_subjects(subject, response.into_response()))
 }
 
@@ -92,11 +93,10 @@ pub(crate) async fn charge(State(api): ApiState, request: WriteRequest) -> HttpR
     let WriteRequest { scope, key, body } = request;
     let charge = build_charge(&scope, body.parse_strict()?)?;
     let subject = api.tail.capture_subject(&charge.check.object, &charge.check.identifier);
-    let check = charge.check.clone();
-    let result = api.proposer.execute(key, Operation::Charge(charge)).await;
+    let result = api.proposer.execute_and_keep(key, Operation::Charge(charge)).await;
     Ok(tail::attach_subjects(
         subject,
-        to_check_response(&api, result, &check, ResponseForm::Full).into_response(),
+        to_check_response(&api, result, ResponseForm::Full).into_response(),
     ))
 }
 
@@ -176,13 +176,13 @@ fn build_reset(scope: &ObjectScope, request: &api::Reset, identifier: &str) -> R
 /// Builds the response to a check or a charge.
 fn to_check_response(
     api: &Api,
-    result: Result<OperationResult>,
-    check: &Check,
+    result: Result<(OperationResult, Proposed)>,
     form: ResponseForm,
 ) -> HttpResult {
-    let OperationResult { outcome, replayed } = result?;
-    let decision =
-        to_decision(outcome, |rejection| rejections::explain_check(api, check, rejection))?;
+    let (OperationResult { outcome, replayed }, proposed) = result?;
+    let explain =
+        |rejection| rejections::explain_check(api, &proposed.operations()[0], 0, rejection);
+    let decision = to_decision(outcome, explain)?;
     Ok(mark_replayed(decision_response(api.standard_headers, &decision, form)?, replayed))
 }
 

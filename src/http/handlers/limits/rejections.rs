@@ -4,7 +4,7 @@
 use serde_json::json;
 
 use tallykeep_machine::limits::limiter::Rule;
-use tallykeep_machine::{Check, CheckLimits, NamespaceId, Rejection};
+use tallykeep_machine::{Charge, Check, CheckLimits, NamespaceId, Operation, Rejection};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::error::{Code, Error};
 use tallykeep_primitives::limit::{Limit, Limits};
@@ -17,9 +17,18 @@ use crate::context::api::Api;
 /// The limit that is suggested for a new policy. It has a name, so that plans, overrides and costs can refer to it.
 pub(super) const EXAMPLE_LIMIT: &str = "minute=100/1m";
 
-/// Returns the error for a rejected check, charge or reservation.
-pub(crate) fn explain_check(api: &Api, check: &Check, rejection: Rejection) -> Error {
-    let Check { object, identifier, cost, limits } = check;
+/// Returns the error for a rejected check, charge or reservation. `position` is that of the check in an atomic operation.
+pub(crate) fn explain_check(
+    api: &Api,
+    operation: &Operation,
+    position: usize,
+    rejection: Rejection,
+) -> Error {
+    let Check { object, identifier, cost, limits } = match operation {
+        Operation::Check(check) | Operation::Charge(Charge { check, .. }) => check,
+        Operation::CheckAll(all) => &all.checks[position],
+        _ => return from_rejection(rejection),
+    };
     let limits = match limits {
         CheckLimits::Policy(type_) if rejection == Rejection::NoPolicy => {
             let advice =

@@ -64,20 +64,22 @@ pub(crate) async fn reserve_batch(
         Ok((all, is_single)) => AtomicRequest::new(&api, &all.checks, *is_single),
         Err(_) => {
             let subjects = api.tail.capture_subjects([None].into_iter());
-            AtomicRequest { checks: Vec::new(), is_single: true, subjects }
+            AtomicRequest { is_single: true, subjects }
         }
     });
     let mut requests: Vec<_> = requests.collect();
     let operations = items.into_iter().map(|item| item.map(|(all, _)| Operation::CheckAll(all)));
-    let executed = batch::execute_batch(&api, key, operations.collect()).await?;
-    let results = requests.iter_mut().zip(executed).map(|(request, result)| {
-        let decided = result.and_then(|OperationResult { outcome, replayed }| {
+    let mut undescribed = requests.iter_mut();
+    let results = batch::execute_and_describe(&api, key, operations.collect(), |item| {
+        let request = undescribed.next().expect("a request for each item");
+        let decided = item.and_then(|(OperationResult { outcome, replayed }, operation)| {
             if let Outcome::ReservationExpired { id } = outcome {
                 let mut problem = error::to_item_problem(&error::from_outcome(&outcome));
                 problem.expired_reservation = Some(Uuid::from_bytes(id).to_string());
                 return Ok(ReserveResult::Failed(problem));
             }
-            let (decision, Decision { limit_decision, .. }) = request.describe(&api, outcome)?;
+            let (decision, Decision { limit_decision, .. }) =
+                request.describe(&api, operation, outcome)?;
             let status = if limit_decision.allowed { 200 } else { 429 };
             Ok(ReserveResult::Decided { status, limit: limit_decision.limit, decision, replayed })
         });
@@ -88,7 +90,7 @@ pub(crate) async fn reserve_batch(
         request.subjects.iter_mut().for_each(|subject| subject.status = Some(status));
         result
     });
-    let response = json_response(&api::ReserveResults { results: results.collect(), policies });
+    let response = json_response(&api::ReserveResults { results: results.await?, policies });
     Ok(tail::attach_subjects(requests.into_iter().flat_map(|request| request.subjects), response))
 }
 
@@ -143,7 +145,6 @@ fn with_check_index(index: usize, error: Error) -> Error {
 
 /// What the response to an atomic request needs to know about its checks.
 struct AtomicRequest {
-    checks: Vec<Check>,
     /// Whether the request is a single check rather than a list.
     is_single: bool,
     subjects: Vec<Subject>,
@@ -152,16 +153,21 @@ struct AtomicRequest {
 impl AtomicRequest {
     fn new(api: &Api, checks: &[Check], is_single: bool) -> Self {
         let subjects = api.tail.capture_subjects(checks.iter().map(Some));
-        Self { checks: checks.to_vec(), is_single, subjects }
+        Self { is_single, subjects }
     }
 
     /// Returns the body for the request's outcome, without `policies`, and the decision of its most restrictive check.
-    fn describe(&mut self, api: &Api, outcome: Outcome) -> Result<(AtomicDecision, Decision)> {
+    fn describe(
+        &mut self,
+        api: &Api,
+        operation: &Operation,
+        outcome: Outcome,
+    ) -> Result<(AtomicDecision, Decision)> {
         let (decisions, reservation) = match outcome {
             Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
             Outcome::CheckRejected { position, rejection } => {
                 let at = position as usize;
-                let error = rejections::explain_check(api, &self.checks[at], rejection);
+                let error = rejections::explain_check(api, operation, at, rejection);
                 return Err(if self.is_single { error } else { with_check_index(at, error) });
             }
             other => return Err(error::from_outcome(&other)),
@@ -203,8 +209,10 @@ pub(crate) async fn check_atomically(
     let mut request = AtomicRequest::new(api, &all.checks, is_single);
     let respond = async {
         let policies = fallback::read_policy_limits(api, all.checks.iter().collect()).await?;
-        let executed = api.proposer.execute(key, Operation::CheckAll(all)).await?;
-        let (shown, deciding) = request.describe(api, executed.outcome)?;
+        let (executed, proposed) =
+            api.proposer.execute_and_keep(key, Operation::CheckAll(all)).await?;
+        let (shown, deciding) =
+            request.describe(api, &proposed.operations()[0], executed.outcome)?;
         let shown = AtomicDecision { policies, ..shown };
         let standard = api.standard_headers;
         let response = json_response(&shown);

@@ -236,7 +236,7 @@ async fn decide_request(
         if !refunds.is_empty() {
             // The refunds are a separate command, so they need a key of their own.
             let key = key.map(|key| IdempotencyKey { id: key.id.map(|byte| !byte), ..key });
-            if let Outcome::Rejected(why) = api.proposer.execute_all(key, refunds).await? {
+            if let (Outcome::Rejected(why), _) = api.proposer.execute_all(key, refunds).await? {
                 return Err(error::from_rejection(why));
             }
         }
