@@ -258,8 +258,8 @@ pub struct RaftSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StorageSettings {
-    /// Memory for data that was read from disk. An eighth caches terms. The rest is RocksDB's block cache, which
-    /// includes the memory of `write_buffer_bytes`.
+    /// Memory for data that was read from disk. An eighth caches terms, and a sixteenth speeds up searches and receipts. The
+    /// rest is RocksDB's block cache, which includes the memory of `write_buffer_bytes`.
     #[schemars(extend("default" = BLOCK_CACHE_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
     pub block_cache_bytes: Option<usize>,

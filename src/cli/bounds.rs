@@ -59,6 +59,8 @@ pub const IMPORT_BATCH_BYTES: usize = 512 * 1024;
 pub const IMPORT_SORT_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum number of sorted files that `tallykeep import` merges at once.
 pub const IMPORT_RUNS_MAX: usize = 64;
+/// Number of receipts that `usage --receipts` requests at once. Concurrent reads share the leader's confirmation.
+pub const RECEIPTS_IN_FLIGHT: usize = 8;
 
 const _: () = assert!(
     ENTRY_BYTES_MAX + ALTERED_BYTES_MAX + 1024 < IMPORT_ROW_BYTES_MAX,

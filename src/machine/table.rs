@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
+use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
@@ -124,6 +126,40 @@ pub trait Snapshot: View + Send + Sync {
     /// If the store cannot be read.
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize)
     -> io::Result<Vec<Row>>;
+
+    /// Returns the result of `derive`, which a store may have cached under `key`.
+    ///
+    /// # Errors
+    /// Any error of `derive`.
+    fn get_or_derive(
+        &self,
+        _key: DerivedKey,
+        derive: &mut dyn FnMut() -> io::Result<Vec<u8>>,
+    ) -> io::Result<Arc<[u8]>> {
+        derive().map(Arc::from)
+    }
+}
+
+/// Names a value that queries compute from the entries of an audit shard. A key determines its value for good, so a cache
+/// needs no invalidation.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum DerivedKey {
+    /// The [fingerprints](crate::audit::index::list_fingerprints) of some entries of one block.
+    Fingerprints {
+        /// The shard's number.
+        shard: u64,
+        /// The entries' sequence numbers.
+        sequences: Range<u64>,
+        /// The number of redacted entries in the shard. Only a redaction changes an entry.
+        redacted: u64,
+    },
+    /// The leaf hashes of some entries.
+    LeafHashes {
+        /// The shard's number.
+        shard: u64,
+        /// The entries' sequence numbers.
+        sequences: Range<u64>,
+    },
 }
 
 /// A snapshot that includes selected limiter cells. Functions that read a cell take this type, so they cannot be given

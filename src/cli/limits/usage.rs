@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use chrono::NaiveDate;
+use futures_util::{TryStreamExt, stream};
 use serde::Serialize;
 
 use tallykeep_api_types::{UsagePage, UsagePeriod};
@@ -12,7 +13,7 @@ use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
 use tallykeep_primitives::spreadsheet::{Cell, format_csv};
 
 use crate::audit::query::warn_if_partial;
-use crate::bounds::COMMAND_TIMEOUT;
+use crate::bounds::{COMMAND_TIMEOUT, RECEIPTS_IN_FLIGHT};
 use crate::pages::Pager;
 use crate::terminal::{self, Table, sanitize, to_json};
 use crate::{CsvOptions, Endpoints, Error, errln, time};
@@ -147,9 +148,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             }
         }
         if let Some(dir) = &args.receipts {
-            for path in periods.iter().flat_map(|period| &period.receipts) {
-                save_receipt(&client, path, dir).await?;
-            }
+            let paths = periods.iter().flat_map(|period| &period.receipts);
+            stream::iter(paths.map(Ok))
+                .try_for_each_concurrent(RECEIPTS_IN_FLIGHT, |path| {
+                    save_receipt(&client, path, dir)
+                })
+                .await?;
         }
         let rows = periods.iter().flat_map(|period| to_rows(period, args.by_day));
         let header = header.take().map(|names| names.map(Cell::text).collect());

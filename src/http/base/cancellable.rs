@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use tallykeep_machine::{CellSnapshot, Row, Table, View};
+use tallykeep_machine::{CellSnapshot, DerivedKey, Row, Table, View};
 use tallykeep_query::{Snapshot, SnapshotSource};
 
 /// A snapshot, or a source of snapshots, whose reads fail once they are cancelled.
@@ -58,6 +58,14 @@ impl Snapshot for Cancellable<Box<dyn Snapshot>> {
     ) -> io::Result<Vec<Row>> {
         self.check_cancelled()?;
         self.read.scan_back(table, from, to, limit)
+    }
+
+    fn get_or_derive(
+        &self,
+        key: DerivedKey,
+        derive: &mut dyn FnMut() -> io::Result<Vec<u8>>,
+    ) -> io::Result<Arc<[u8]>> {
+        self.read.get_or_derive(key, derive)
     }
 }
 

@@ -59,7 +59,7 @@ pub fn utc_day(at_ms: u64) -> u32 {
 /// Returns the name of a day's shard, such as `2024-01-15`.
 pub fn day_name(day: u32) -> String {
     let date = chrono::DateTime::from_timestamp_millis((u64::from(day) * DAY_MS).cast_signed());
-    date.map_or_else(|| "out-of-range".to_owned(), |date| date.format("%Y-%m-%d").to_string())
+    date.map_or_else(|| "out-of-range".to_owned(), |date| date.date_naive().to_string())
 }
 
 /// Parses the name of a daily shard into days since the Unix epoch. Returns `None` for any other name.

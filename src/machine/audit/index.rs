@@ -26,12 +26,18 @@ pub fn block_number(sequence: u64) -> u8 {
     (sequence % SEGMENT_ENTRIES / BLOCK_ENTRIES) as u8
 }
 
-/// Returns the bucket and the fingerprint of a value.
-fn hash(field: Field, value: &str) -> (u8, [u8; 2]) {
+/// Returns the fingerprint of a value. Its first byte is the bucket.
+pub fn hash(field: Field, value: &str) -> [u8; 3] {
     let mut hasher = crc32fast::Hasher::new_with_initial(field as u32);
     hasher.update(value.as_bytes());
     let [bucket, high, low, _] = hasher.finalize().to_be_bytes();
-    (bucket, [high, low])
+    [bucket, high, low]
+}
+
+/// Returns the fingerprints of the distinct values of all indexed fields among the loaded entries.
+pub fn list_fingerprints(entries: &EntryReader) -> impl Iterator<Item = [u8; 3]> {
+    let of_field = |field| entries.distinct_values(field).map(move |value| hash(field, value));
+    Field::ALL.into_iter().flat_map(of_field)
 }
 
 /// Writes or rewrites the rows of a segment, if it is full.
@@ -44,11 +50,8 @@ pub(super) fn write_if_full(rows: &mut Overlay, shard: &Shard, segment: u64) -> 
     let mut sequence = shard.first_sequence.max(segment * SEGMENT_ENTRIES);
     while sequence / SEGMENT_ENTRIES == segment {
         entries.load(rows, sequence..shard.next_sequence)?;
-        for field in Field::ALL {
-            for value in entries.distinct_values(field) {
-                let (bucket, [high, low]) = hash(field, value);
-                buckets[usize::from(bucket)].push([high, low, block_number(sequence)]);
-            }
+        for [bucket, high, low] in list_fingerprints(&entries) {
+            buckets[usize::from(bucket)].push([high, low, block_number(sequence)]);
         }
         sequence = block_range(sequence).end;
     }
@@ -78,7 +81,7 @@ pub fn find_blocks(
     field: Field,
     value: &str,
 ) -> io::Result<Vec<u64>> {
-    let (bucket, fingerprint) = hash(field, value);
+    let [bucket, fingerprint @ ..] = hash(field, value);
     let count = (end - start) as usize;
     let key = |segment| keys::index_key(shard, bucket, segment);
     let rows = view.scan(Table::Index, &key(start), &key(end), count)?;
@@ -104,7 +107,7 @@ pub fn verify(
     }
     for (field, value) in Field::ALL.into_iter().zip(indexed) {
         let Some(value) = value else { continue };
-        let (bucket, fingerprint) = hash(field, value);
+        let [bucket, fingerprint @ ..] = hash(field, value);
         let row = view.get(Table::Index, &keys::index_key(shard.number, bucket, segment))?;
         if to_bitmap(&row.unwrap_or_default(), fingerprint) >> block_number(sequence) & 1 == 0 {
             return Err(incomplete_error());

@@ -1,11 +1,15 @@
 //! Skips the blocks that the [block index](tallykeep_machine::audit::index) rules out for a filter.
+//!
+//! A shard's last segment has no stored index, and a small shard has no other segment. For its blocks, the node caches the
+//! same fingerprints in memory. Otherwise a search for one user would read all blocks of every small day.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
-use tallykeep_machine::audit::index;
+use tallykeep_machine::audit::{EntryReader, index};
 use tallykeep_machine::format::{BLOCK_ENTRIES, SEGMENT_ENTRIES};
-use tallykeep_machine::{Field, Shard};
+use tallykeep_machine::{DerivedKey, Field, Shard};
 
 use super::span::SequenceRange;
 use crate::{Filter, Snapshot};
@@ -16,6 +20,8 @@ const LOOKUP_SEGMENTS: u64 = 64;
 /// The state of a search in the index of one shard.
 pub(crate) struct IndexSearch {
     shard: u64,
+    /// The number of redacted entries in the shard.
+    redacted: u64,
     /// The first segment that has no index yet.
     unindexed: u64,
     /// The segments that were looked up last.
@@ -27,7 +33,8 @@ pub(crate) struct IndexSearch {
 impl IndexSearch {
     pub fn new(shard: &Shard) -> Self {
         let unindexed = index::segment_count(shard);
-        Self { shard: shard.number, unindexed, segments: 0..0, bitmaps: Vec::new() }
+        let Shard { number, redacted, .. } = *shard;
+        Self { shard: number, redacted, unindexed, segments: 0..0, bitmaps: Vec::new() }
     }
 
     /// Removes the next block that may contain a match from the non-empty `span`, with all blocks before it, and
@@ -63,6 +70,32 @@ impl IndexSearch {
         Ok(None)
     }
 
+    /// Returns false if none of `sequences`, which [`Self::next_block`] has returned, can match. May load them into `entries`.
+    pub fn may_match(
+        &self,
+        snapshot: &dyn Snapshot,
+        filter: &Filter,
+        entries: &mut EntryReader,
+        sequences: Range<u64>,
+    ) -> io::Result<bool> {
+        let mut conditions = list_usable_conditions(filter).peekable();
+        if sequences.start / SEGMENT_ENTRIES < self.unindexed || conditions.peek().is_none() {
+            return Ok(true);
+        }
+        let Self { shard, redacted, .. } = *self;
+        let key = DerivedKey::Fingerprints { shard, sequences: sequences.clone(), redacted };
+        let sorted = snapshot.get_or_derive(key, &mut || {
+            entries.load(snapshot, sequences.clone())?;
+            let mut fingerprints = Vec::from_iter(index::list_fingerprints(entries));
+            fingerprints.sort_unstable();
+            Ok(fingerprints.concat())
+        })?;
+        let (sorted, _) = sorted.as_chunks();
+        Ok(conditions.all(|(field, values)| {
+            values.iter().any(|value| sorted.binary_search(&index::hash(*field, value)).is_ok())
+        }))
+    }
+
     /// Returns the blocks of each of `segments` that are listed for every field, under any of its accepted values.
     fn look_up(
         &self,
@@ -71,11 +104,7 @@ impl IndexSearch {
         rows_read: &mut usize,
     ) -> io::Result<Vec<u64>> {
         let mut all = vec![u64::MAX; self.segments.clone().count()];
-        // The index lists whole values, so it would miss the blocks that match only a prefix.
-        let is_usable = |field: Field| {
-            !filter.prefixes.contains_key(&field) && (!filter.is_confined || field == Field::Tenant)
-        };
-        for (&field, values) in filter.texts.iter().filter(|(field, _)| is_usable(**field)) {
+        for (&field, values) in list_usable_conditions(filter) {
             let mut any = vec![0; all.len()];
             for value in values {
                 let segments = self.segments.clone();
@@ -90,4 +119,12 @@ impl IndexSearch {
         }
         Ok(all)
     }
+}
+
+/// Returns the fields that the index may be searched for, with their accepted values.
+fn list_usable_conditions(filter: &Filter) -> impl Iterator<Item = (&Field, &BTreeSet<String>)> {
+    // The index lists whole values, so it would miss the blocks that match only a prefix.
+    filter.texts.iter().filter(|(field, _)| {
+        !filter.prefixes.contains_key(field) && (!filter.is_confined || **field == Field::Tenant)
+    })
 }

@@ -219,10 +219,14 @@ impl Reader {
             && let Some(block) = index.next_block(snapshot, filter, span, rows_read)?
         {
             *candidates = values.find_candidates(snapshot, block.clone(), rows_read)?;
-            if !candidates.is_empty() {
-                entries.load(snapshot, block)?;
-            }
             *rows_read += candidates.len().div_ceil(SUMMARIZED_ENTRIES_PER_ROW);
+            if !candidates.is_empty()
+                && index.may_match(snapshot, filter, entries, block.clone())?
+            {
+                entries.load(snapshot, block)?;
+            } else {
+                candidates.clear();
+            }
             if filter.reads_indexed_fields() && !candidates.is_empty() {
                 // Comparing a block's entries with one prefix costs about as much as reading a row.
                 *rows_read += filter.prefixes.values().map(BTreeSet::len).sum::<usize>();

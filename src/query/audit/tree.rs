@@ -4,11 +4,11 @@ use std::io;
 use std::ops::Range;
 
 use tallykeep_machine::audit::{EntryReader, EntryRecord, index, redaction, store};
-use tallykeep_machine::{Field, IndexedFields, ObjectRef, Shard, Table, keys};
+use tallykeep_machine::{DerivedKey, Field, IndexedFields, ObjectRef, Shard, Table, keys};
 use tallykeep_tlog::bundle::Line;
 use tallykeep_tlog::{
-    Hash, HashReader, NO_SALT, Proof, ReceiptPayload, Salt, SignedCheckpoint, TILE_HEIGHT,
-    TILE_WIDTH, Tile, Tree, leaf_hash, parse_redacted,
+    Checkpoint, Hash, HashReader, NO_SALT, Proof, ReceiptPayload, Salt, SignedCheckpoint,
+    TILE_HEIGHT, TILE_WIDTH, Tile, Tree, leaf_hash, parse_redacted, verify_inclusion,
 };
 
 use super::details::parse_indexed_fields;
@@ -95,6 +95,22 @@ impl HashReader for ShardHashes<'_> {
         let roots = read_nodes(*snapshot, shard, level, first..first + count as u64)?;
         let invalid = |_| inconsistent("the root of a subtree is missing");
         roots.into_iter().map(|root| root.try_into().map_err(invalid)).collect()
+    }
+}
+
+/// Like [`ShardHashes`], with cached leaf hashes. Whatever verifies or signs the stored entries must not use it.
+struct CachedHashes<'a>(ShardHashes<'a>);
+
+impl HashReader for CachedHashes<'_> {
+    fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
+        let Self(stored) = self;
+        if level > 0 {
+            return stored.read(level, first, count);
+        }
+        let sequences = first..first + count as u64;
+        let key = DerivedKey::LeafHashes { shard: stored.shard.number, sequences };
+        let mut hash_leaves = || Ok(stored.read(level, first, count)?.concat());
+        Ok(stored.snapshot.get_or_derive(key, &mut hash_leaves)?.as_chunks().0.to_vec())
     }
 }
 
@@ -204,11 +220,16 @@ pub fn receipt(
     signed: SignedCheckpoint,
     prove_event: impl FnOnce(u64) -> io::Result<Option<Proof>>,
 ) -> io::Result<Option<Proof>> {
-    let Some(Line::Entry(entry)) = read_bundle_lines(snapshot, shard, index, 1)?.pop() else {
+    if index < shard.first_sequence {
         return Ok(None);
-    };
-    let mut tree = open(snapshot, shard, signed.checkpoint.size);
-    if tree.root()? != signed.checkpoint.root {
+    }
+    let mut entries = EntryReader::new(shard.number);
+    let record = entries.get(snapshot, index)?;
+    let entry = record.to_entry();
+    let Checkpoint { size, root, .. } = signed.checkpoint;
+    let cached = CachedHashes(ShardHashes { snapshot, shard: shard.clone() });
+    let hashes = Tree::new(cached, size).inclusion_proof(index)?;
+    if !verify_inclusion((size, &root), index, &leaf_hash(&record.leaf()), &hashes) {
         return Err(inconsistent("this node's audit log differs from that of the other nodes"));
     }
     let redaction = match entry.redaction_event().map(prove_event).transpose()? {
@@ -216,7 +237,7 @@ pub fn receipt(
         redaction => redaction.flatten(),
     };
     let extra = ReceiptPayload { entry, redaction }.to_bytes();
-    Ok(Some(Proof { extra, index, hashes: tree.inclusion_proof(index)?, signed }))
+    Ok(Some(Proof { extra, index, hashes, signed }))
 }
 
 /// Maps `count` leaves through `read`, starting at index `first`. Verifies each entry's checksum.

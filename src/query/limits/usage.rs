@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_machine::limits::billing::{Account, BillingRecord};
 use tallykeep_machine::limits::limiter::Rule;
-use tallykeep_machine::limits::usage_log;
+use tallykeep_machine::limits::policy::{self, PolicyRecord};
+use tallykeep_machine::limits::{terms, usage_log};
 use tallykeep_machine::{Field, NamespaceId, Shard, View, entry_id, parse_day, utc_day};
 use tallykeep_primitives::codec::Format;
 use tallykeep_primitives::usage::{Action, CORRECTION, STATEMENT, Statement, UsageEntry};
@@ -153,8 +154,11 @@ pub fn page(
         // Only a full snapshot contains the policies.
         let registers: &dyn View =
             if accounts.single_key().is_some() { registers } else { &*snapshot };
+        let billing = BillingRecord::load(registers)?;
+        let mut rules = Rules::new(registers, namespace, now_ms);
         let position = accounts.scan(&*snapshot, from, |identifier, account| {
-            page.add_open_periods((registers, now_ms), identifier, account)?;
+            let rule = rules.find(&account.type_, identifier)?;
+            page.add_open_periods((rule, &billing, now_ms), identifier, account);
             Ok(page.periods.len() >= limit)
         })?;
         next = position.map(Cursor::Open);
@@ -163,6 +167,37 @@ pub fn page(
         next = page.scan_statements(&*snapshot, closed)?;
     }
     Ok((page.periods, next))
+}
+
+/// Finds the rules of many identifiers. Reads a policy once, and builds a rule again only if the terms differ.
+struct Rules<'a> {
+    registers: &'a dyn View,
+    namespace: NamespaceId,
+    now_ms: u64,
+    policies: BTreeMap<String, Option<PolicyRecord>>,
+    /// The last rule that was built for each policy's number and plan.
+    by_plan: BTreeMap<(u64, Option<String>), Rule<'static>>,
+}
+
+impl<'a> Rules<'a> {
+    fn new(registers: &'a dyn View, namespace: NamespaceId, now_ms: u64) -> Self {
+        Self { registers, namespace, now_ms, policies: BTreeMap::new(), by_plan: BTreeMap::new() }
+    }
+
+    /// Like [`Rule::load`], but the rule's `changed_ms` may be that of another identifier.
+    fn find(&mut self, type_: &str, identifier: &str) -> io::Result<Option<&Rule<'static>>> {
+        if !self.policies.contains_key(type_) {
+            let policy = policy::find(self.registers, self.namespace, type_)?;
+            self.policies.insert(type_.to_owned(), policy);
+        }
+        let Some(policy) = &self.policies[type_] else { return Ok(None) };
+        let record = terms::find(self.registers, policy, identifier, self.now_ms)?;
+        let key = (policy.number, record.terms.plan.clone());
+        if self.by_plan.get(&key).is_none_or(|rule| rule.terms != record.terms) {
+            self.by_plan.insert(key.clone(), Rule::new(self.registers, policy.clone(), record)?);
+        }
+        Ok(self.by_plan.get(&key))
+    }
 }
 
 struct Page<'a> {
@@ -175,15 +210,13 @@ struct Page<'a> {
 impl Page<'_> {
     fn add_open_periods(
         &mut self,
-        (registers, now_ms): (&dyn View, u64),
+        (rule, billing, now_ms): (Option<&Rule<'_>>, &BillingRecord, u64),
         identifier: &str,
         Account { type_, meters }: Account,
-    ) -> io::Result<()> {
-        let rule = Rule::load(registers, self.query.namespace, &type_, identifier, now_ms)?;
-        let record = BillingRecord::load(registers)?;
-        for mut statement in meters.into_iter().flat_map(|meter| meter.into_statements(&record)) {
+    ) {
+        for mut statement in meters.into_iter().flat_map(|meter| meter.into_statements(billing)) {
             // The plan may have changed since the last request.
-            if let Some(rule) = &rule
+            if let Some(rule) = rule
                 && now_ms < statement.end_time
                 && let Some(limit) = rule.find_metered(&statement.limit)
             {
@@ -200,12 +233,13 @@ impl Page<'_> {
                 self.periods.push(Period { type_, identifier, statement, corrections: 0, entries });
             }
         }
-        Ok(())
     }
 
     fn selects(&self, statement: &Statement) -> bool {
-        self.query.last_ms.contains(&statement.end_time.saturating_sub(1))
-            && self.query.last_day.contains(&parse_day(&statement.last_date).unwrap_or_default())
+        let Query { last_ms, last_day, .. } = self.query;
+        last_ms.contains(&statement.end_time.saturating_sub(1))
+            && (*last_day == (0..=u32::MAX)
+                || last_day.contains(&parse_day(&statement.last_date).unwrap_or_default()))
     }
 
     fn scan_statements(

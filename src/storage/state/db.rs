@@ -19,6 +19,7 @@ use tallykeep_runtime::corruption::CorruptionMonitor;
 use tallykeep_runtime::metrics::gauges;
 
 use super::StateOptions;
+use super::derived::{self, DerivedCache};
 use crate::bounds::READ_KEYS_MAX;
 use crate::erase;
 use crate::files;
@@ -53,6 +54,8 @@ pub(crate) struct MemoryBudget {
     cache: Cache,
     write_buffers: WriteBufferManager,
     write_buffer_bytes: usize,
+    /// The size of each database's [`DerivedCache`].
+    derived_bytes: usize,
 }
 
 /// The largest memtable size that RocksDB accepts, so that it never flushes one by itself.
@@ -80,6 +83,7 @@ pub(crate) struct StateDb {
     compaction_bytes: u64,
     /// Whether a memtable still has a size at which RocksDB flushes by itself.
     may_flush_itself: AtomicBool,
+    pub(super) derived: DerivedCache,
 }
 
 /// How urgently the memtables need a flush.
@@ -116,12 +120,15 @@ pub(crate) enum Direction {
 
 impl MemoryBudget {
     pub(crate) fn new(options: &StateOptions) -> Self {
-        let cache = Cache::new_lru_cache(options.block_cache_bytes - options.terms_cache_bytes());
+        let derived_bytes = options.block_cache_bytes / 16;
+        let cache = Cache::new_lru_cache(
+            options.block_cache_bytes - options.terms_cache_bytes() - derived_bytes,
+        );
         // Memtables are charged to the cache, so that one number limits both. The manager has no limit of its own (0),
         // so it never starts a flush.
         let write_buffers =
             WriteBufferManager::new_write_buffer_manager_with_cache(0, false, cache.clone());
-        Self { cache, write_buffers, write_buffer_bytes: options.write_buffer_bytes }
+        Self { cache, write_buffers, write_buffer_bytes: options.write_buffer_bytes, derived_bytes }
     }
 
     /// Updates the block cache gauge.
@@ -231,7 +238,7 @@ impl StateDb {
         let compaction_bytes = choose_compaction_bytes(path.parent().unwrap_or(path))?;
         let db = DB::open_cf_with_opts(&options, path, memory.family_options(compaction_bytes))
             .map_err(|error| rocks::to_io_error("open the state in", path, &error))?;
-        Ok(Self::new(db, monitor, compaction_bytes))
+        Ok(Self::new(db, monitor, compaction_bytes, memory.derived_bytes))
     }
 
     /// Wraps a RocksDB database that was opened read-only.
@@ -239,10 +246,15 @@ impl StateDb {
         if db.cf_handle(RAFT).is_none() {
             return Err(files::corruption(db.path(), "the Raft metadata is missing"));
         }
-        Ok(Self::new(db, CorruptionMonitor::default(), COMPACTION_BYTES_MAX))
+        Ok(Self::new(db, CorruptionMonitor::default(), COMPACTION_BYTES_MAX, 0))
     }
 
-    fn new(db: DB, monitor: CorruptionMonitor, compaction_bytes: u64) -> Self {
+    fn new(
+        db: DB,
+        monitor: CorruptionMonitor,
+        compaction_bytes: u64,
+        derived_bytes: usize,
+    ) -> Self {
         let dir = StateDir { path: db.path().to_owned(), superseded: AtomicBool::new(false) };
         let may_flush_itself = AtomicBool::new(true);
         Self {
@@ -252,6 +264,7 @@ impl StateDb {
             monitor,
             compaction_bytes,
             may_flush_itself,
+            derived: derived::create_cache(derived_bytes),
         }
     }
 

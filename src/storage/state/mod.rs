@@ -6,6 +6,7 @@
 pub(crate) mod current;
 pub(crate) mod db;
 mod deleted;
+mod derived;
 pub(crate) mod flushed;
 pub(crate) mod resident;
 pub(crate) mod snapshot;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rocksdb::{ReadOptions, Snapshot as RocksSnapshot};
 use sha2::{Digest, Sha256};
 
-use tallykeep_machine::{Row, Snapshot, Table, View};
+use tallykeep_machine::{DerivedKey, Row, Snapshot, Table, View};
 use tallykeep_primitives::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 use tallykeep_runtime::background;
 
@@ -156,6 +156,14 @@ impl Snapshot for StateSnapshot {
     ) -> io::Result<Vec<Row>> {
         self.check_readable(table)?;
         self.state.scan(table, (from, Some(to)), limit, Direction::Descending, self.read_options())
+    }
+
+    fn get_or_derive(
+        &self,
+        key: DerivedKey,
+        derive: &mut dyn FnMut() -> io::Result<Vec<u8>>,
+    ) -> io::Result<Arc<[u8]>> {
+        self.state.derived.get_or_insert_with(&key, || derive().map(Arc::from))
     }
 }
 
