@@ -50,6 +50,12 @@ pub const COMMAND_BYTES_MAX: usize =
 /// Maximum number of groups in flight from one node, and of batches in flight on the leader. The limit is reached only
 /// if round trips between the nodes are long.
 pub const IN_FLIGHT_MAX: u8 = 24;
+/// With nothing in flight for this long, callers have paused. Callers who continue at once return sooner.
+pub const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// After a pause, groups or batches overlap until they add up to this size, which is that of about a hundred checks.
+pub const OVERLAP_BYTES: usize = 8 * 1024;
+/// Maximum number of groups or batches that overlap after a pause.
+pub const OVERLAP_ITEMS_MAX: usize = 8;
 /// Maximum number of groups that wait on the leader to be proposed.
 pub const LEADER_QUEUE_MAX: usize = 1024;
 /// Maximum number of groups in one log entry.

@@ -1,8 +1,9 @@
 //! Flow control for a node's groups and for the leader's batches.
 //!
 //! If the nodes are close, one item is in flight while the next fills, because CPU time is the bottleneck: a log entry
-//! costs as much as twenty checks. If the nodes are far apart, the network is the bottleneck. The next item then
-//! follows after a fraction of the round trip, so that no request waits a whole round trip before it is sent.
+//! costs as much as twenty checks. A pause shows that there is CPU time to spare, so the small items after it *overlap*
+//! instead. If the nodes are far apart, the network is the bottleneck. The next item then follows after a fraction of the
+//! round trip, so that no request waits a whole round trip before it is sent.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
 
-use crate::bounds::IN_FLIGHT_MAX;
+use crate::bounds::{IN_FLIGHT_MAX, OVERLAP_BYTES, OVERLAP_ITEMS_MAX, PAUSE_MIN};
 
 /// Minimum interval between two sends. It equals the resolution of the runtime's timers.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
@@ -21,6 +22,9 @@ const INTERVAL_MIN: Duration = Duration::from_millis(1);
 pub(super) struct Window<F> {
     in_flight: FuturesUnordered<F>,
     last_sent: Instant,
+    last_completed: Instant,
+    /// The part of [`OVERLAP_BYTES`] that was not sent since the last pause.
+    overlap_bytes: usize,
     bytes: usize,
     /// Maximum number of bytes in flight. The limit exists because the node's other requests queue behind these bytes
     /// on the same connections.
@@ -29,7 +33,15 @@ pub(super) struct Window<F> {
 
 impl<F: Future<Output = usize>> Window<F> {
     pub(super) fn new(bytes_max: usize) -> Self {
-        Self { in_flight: FuturesUnordered::new(), last_sent: Instant::now(), bytes: 0, bytes_max }
+        let now = Instant::now();
+        Self {
+            in_flight: FuturesUnordered::new(),
+            last_sent: now,
+            last_completed: now,
+            overlap_bytes: 0,
+            bytes: 0,
+            bytes_max,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -38,15 +50,25 @@ impl<F: Future<Output = usize>> Window<F> {
 
     /// Adds a future that sends `bytes` bytes. The future must return that number when it completes.
     pub(super) fn push(&mut self, bytes: usize, sent: F) {
+        self.last_sent = Instant::now();
+        if self.is_empty() && self.last_sent - self.last_completed >= PAUSE_MIN {
+            self.overlap_bytes = OVERLAP_BYTES;
+        }
+        self.overlap_bytes = self.overlap_bytes.saturating_sub(bytes);
         self.in_flight.push(sent);
         self.bytes += bytes;
-        self.last_sent = Instant::now();
+    }
+
+    /// Returns true if the next item need not wait for those in flight, because little was sent since the last pause.
+    pub(super) fn may_overlap(&self) -> bool {
+        self.overlap_bytes > 0 && self.in_flight.len() < OVERLAP_ITEMS_MAX
     }
 
     /// Waits until the next item may be sent, given the `round_trip` time to the other nodes.
     pub(super) async fn wait_for_capacity(&mut self, round_trip: Duration) {
         let (size, interval) = window_limits(round_trip);
-        while self.in_flight.len() >= size || self.bytes >= self.bytes_max {
+        while (self.in_flight.len() >= size && !self.may_overlap()) || self.bytes >= self.bytes_max
+        {
             self.wait_for_one().await;
         }
         let next_at = self.last_sent + interval;
@@ -68,6 +90,7 @@ impl<F: Future<Output = usize>> Window<F> {
 
     async fn wait_for_one(&mut self) {
         self.bytes -= self.in_flight.next().await.expect("something is in flight");
+        self.last_completed = Instant::now();
     }
 
     /// Awaits `step`, while also polling the futures in flight.
@@ -123,8 +146,35 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_low_latency_link_allows_only_one_proposal_in_flight() {
+    async fn a_low_latency_link_allows_only_one_proposal_in_flight_if_callers_never_pause() {
         assert_eq!(sent_ms(Duration::from_micros(1900), 50, 3).await, [0, 50, 100]);
+    }
+
+    /// Sends proposals of these sizes to close nodes, after a pause. Each takes 50 ms to complete. Returns the time at
+    /// which each was sent, in ms.
+    async fn sent_after_pause_ms(sizes: &[usize]) -> Vec<u128> {
+        let mut window = Window::new(usize::MAX);
+        sleep(PAUSE_MIN).await;
+        let began = Instant::now();
+        let mut sent = Vec::new();
+        for &bytes in sizes {
+            window.wait_for_capacity(Duration::ZERO).await;
+            sent.push(began.elapsed().as_millis());
+            window.push(bytes, sleep(Duration::from_millis(50)).map(move |()| bytes));
+        }
+        sent
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_pause_a_bounded_number_of_small_proposals_overlap() {
+        let sent = sent_after_pause_ms(&[100; OVERLAP_ITEMS_MAX + 1]).await;
+        assert_eq!(sent[OVERLAP_ITEMS_MAX - 1..], [0, 50]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overlapping_ends_once_its_bytes_are_sent() {
+        assert_eq!(sent_after_pause_ms(&[OVERLAP_BYTES, 1, 1]).await, [0, 50, 100]);
+        assert_eq!(sent_after_pause_ms(&[OVERLAP_BYTES / 2; 4]).await, [0, 0, 50, 100]);
     }
 
     #[tokio::test(start_paused = true)]
