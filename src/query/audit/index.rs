@@ -128,3 +128,97 @@ fn list_usable_conditions(filter: &Filter) -> impl Iterator<Item = (&Field, &BTr
         !filter.prefixes.contains_key(field) && (!filter.is_confined || **field == Field::Tenant)
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::{Arc, Mutex};
+
+    use tallykeep_machine::{Row, Table, View};
+
+    use super::super::log::{Log, NAMESPACE};
+    use super::*;
+    use crate::Scope;
+
+    /// A log with a cache. It counts the reads of entries and summaries.
+    #[derive(Default)]
+    struct CachedLog {
+        log: Log,
+        cache: Mutex<Vec<(DerivedKey, Arc<[u8]>)>>,
+        reads: AtomicUsize,
+    }
+
+    impl CachedLog {
+        fn count_read(&self, table: Table) {
+            let is_counted = [Table::Entry, Table::Summary].contains(&table);
+            self.reads.fetch_add(is_counted.into(), Ordering::Relaxed);
+        }
+
+        /// Returns the number of a user's entries, and the number of reads that found them.
+        fn search(&self, user: &str) -> (usize, usize) {
+            let filter = Filter::default().with(Field::UserId, user);
+            let page =
+                crate::page(self, &Scope::Namespace(NAMESPACE), &filter, 100, None, &mut |_| true);
+            (page.unwrap().entries.len(), self.reads.swap(0, Ordering::Relaxed))
+        }
+    }
+
+    impl View for CachedLog {
+        fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+            self.count_read(table);
+            self.log.rows.get(table, key)
+        }
+
+        fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
+            self.count_read(table);
+            self.log.rows.scan(table, from, to, limit)
+        }
+    }
+
+    impl Snapshot for CachedLog {
+        fn scan_back(
+            &self,
+            table: Table,
+            from: &[u8],
+            to: &[u8],
+            limit: usize,
+        ) -> io::Result<Vec<Row>> {
+            self.log.rows.scan_back(table, from, to, limit)
+        }
+
+        fn get_or_derive(
+            &self,
+            key: DerivedKey,
+            derive: &mut dyn FnMut() -> io::Result<Vec<u8>>,
+        ) -> io::Result<Arc<[u8]>> {
+            let mut cache = self.cache.lock().unwrap();
+            if let Some((_, value)) = cache.iter().find(|(cached, _)| *cached == key) {
+                return Ok(value.clone());
+            }
+            let value = Arc::<[u8]>::from(derive()?);
+            cache.push((key, value.clone()));
+            Ok(value)
+        }
+    }
+
+    #[test]
+    fn a_search_of_small_days_reads_only_the_blocks_that_have_the_user_or_have_grown() {
+        let mut cached = CachedLog::default();
+        let append =
+            |log: &mut Log, day, user| log.append(day, 1, [Some("t"), Some("a"), Some(user), None]);
+        for day in 0..20 {
+            for number in 0..BLOCK_ENTRIES + 10 {
+                append(
+                    &mut cached.log,
+                    day,
+                    if (day, number) == (7, 3) { "rare" } else { "common" },
+                );
+            }
+        }
+        // An unpacked block takes two reads, because its summary is looked for first.
+        assert_eq!(cached.search("absent"), (0, 20 * 3));
+        assert_eq!(cached.search("rare"), (1, 1));
+        append(&mut cached.log, 12, "rare");
+        assert_eq!(cached.search("rare"), (2, 3));
+    }
+}

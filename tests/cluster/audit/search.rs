@@ -320,3 +320,20 @@ async fn prefixes_and_exclusions_apply_to_every_read_and_to_no_redaction() {
         assert_eq!(post(api, "/count", &json!({"exclude": exclude})).await["total"], expected);
     }
 }
+
+#[tokio::test]
+async fn repeated_search_sees_the_entries_that_were_added_or_redacted_since() {
+    let (cluster, day_ms) = start_with_entries().await;
+    let api = cluster.api();
+    let search = async |filter| ids(&post(api, "/query", &filter).await);
+    assert_eq!(search(json!({"userId": "carol"})).await, "");
+
+    let entry =
+        json!({"id": "f", "timestamp": day_ms + 5, "type": "t", "action": "a", "userId": "carol"});
+    post(api, "/admin/import", &json!({"entries": [entry]})).await;
+    assert_eq!(search(json!({"userId": "carol"})).await, "f");
+
+    post(api, "/admin/redactions", &json!({"userId": "carol", "reason": "a test"})).await;
+    assert_eq!(search(json!({"userId": "carol"})).await, "");
+    assert_eq!(search(json!({"userId": "bob"})).await, "cb");
+}

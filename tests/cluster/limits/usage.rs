@@ -366,3 +366,25 @@ async fn recreated_policy_does_not_report_continuing_usage_as_starting_from_zero
     assert_eq!(api.post(1, "/check", check).await.json()["remaining"], 69);
     assert_eq!((code, notice.as_str()), (Some(0), ""));
 }
+
+#[tokio::test]
+async fn open_periods_show_the_current_allowance_of_each_customer() {
+    let cluster = TestCluster::start_single().await;
+    let api = cluster.api();
+    put_policy(api, metered_limit(400 * 24 * 3_600_000)).await;
+    cluster.command_ok("plans put api pro calls=500").await;
+    for (identifier, mut terms) in [
+        ("a", json!({"plan": "pro"})),
+        ("b", json!({"plan": "pro", "overrides": {"calls": {"requests": 7}}})),
+        ("c", json!({"plan": "pro"})),
+        ("d", json!({"overrides": {"calls": {"requests": 8}}})),
+    ] {
+        charge(api, identifier, 1).await;
+        (terms["type"], terms["identifier"]) = ("api".into(), identifier.into());
+        assert_eq!(api.post(1, "/terms", terms.to_string()).await.status, 200);
+    }
+    charge(api, "e", 1).await;
+    let page = api.get_json(1, "/usage?status=open").await;
+    let allowances = page["periods"].as_array().unwrap().iter().map(|period| &period["allowance"]);
+    assert_eq!(Vec::from_iter(allowances), [500, 7, 500, 8, 100]);
+}

@@ -5,7 +5,9 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::support::{Api, Response, wait_until};
+use tallykeep_primitives::month::Month;
+
+use crate::support::{Api, Response, now_ms, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Response fields whose values are not compared, because they depend on the time of the request or
@@ -126,6 +128,12 @@ async fn store_counts(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     let grant =
         json!({"type": name, "identifier": "alice", "id": "p", "limit": "tokens", "amount": 30});
     send("POST /grants", grant).await;
+    // The monthly changes of a finished grant outlive its account.
+    let mut grant = json!({"type": name, "identifier": "erin", "id": "q"});
+    let revocation = grant.clone();
+    (grant["limit"], grant["amount"]) = ("tokens".into(), 5.into());
+    send("POST /grants", grant).await;
+    send("POST /grants/revoke", revocation).await;
 
     let check =
         |identifier: &str, cost: u64| json!({"type": name, "identifier": identifier, "cost": cost});
@@ -143,7 +151,12 @@ async fn store_counts(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
         Exchange::get(&format!("/reservations/{}", reservation.as_str().unwrap())),
         Exchange::get(&format!("/terms?type={name}&identifier=mallory")),
         Exchange::get(&format!("/grants?type={name}&identifier=alice")),
+        Exchange::get(&format!("/grants?type={name}&month={}", Month::containing(now_ms))),
         Exchange::get(&format!("/usage?type={name}&identifier=alice")),
+        Exchange::new(
+            "POST /query?binding=tallykeep.usage",
+            json!({"type": name, "action": ["policy", "plan"]}),
+        ),
     ]
 }
 
@@ -169,6 +182,13 @@ async fn store_entries(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     let hold = json!({"reason": "a case", "startTime": 0, "endTime": 1});
     api.put(node, &format!("/admin/legal-holds/{name}"), &hold).await;
     send("POST /log", entry(0)).await;
+    // The second import is earlier than the first, so it begins another sorted run.
+    let noon_ms = now_ms() / DAY_MS * DAY_MS - 3 * DAY_MS / 2;
+    for at_ms in [noon_ms + 1, noon_ms] {
+        let imported = json!({"id": format!("{name}-{at_ms}"), "timestamp": at_ms, "type": name, "action": "old"});
+        let response = send("POST /admin/import", json!({"entries": [imported]})).await;
+        assert_eq!(response["results"][0]["imported"], true, "{response}");
+    }
     vec![
         Exchange::new("POST /query", json!({"type": name})),
         Exchange::new(&format!("POST {log}/query"), json!({"limit": 2})),
