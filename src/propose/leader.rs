@@ -113,7 +113,7 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
         let appended = window.drive_until(append_batch(&node, groups)).await;
         let starts_clock = appended.as_ref().is_ok_and(|(stamp, _)| stamp.start_at_ms.is_some());
         let bytes = submitted.iter().map(|submitted| submitted.bytes).sum();
-        // Small batches in flight hardly count.
+        // A bulk batch behind only small ones counts as alone, so that the next checks need not wait until it is applied.
         let is_lone_bulk = submitted[0].is_bulk && (window.is_empty() || window.may_overlap());
         window.push(bytes, async move {
             let outcome = async { appended?.1.await }.await;
@@ -128,7 +128,7 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
             continue;
         }
         window.wait_for_capacity(node.round_trip()).await;
-        if window.is_empty() && !window.may_overlap() {
+        if window.is_empty() {
             let deadline = Some(Instant::now() + GATHER_TIMEOUT);
             expected = ExpectedGroups { earlier_groups: waiting.len(), deadline, ..next_expected };
         }

@@ -22,7 +22,6 @@ const INTERVAL_MIN: Duration = Duration::from_millis(1);
 pub(super) struct Window<F> {
     in_flight: FuturesUnordered<F>,
     last_sent: Instant,
-    last_completed: Instant,
     /// The part of [`OVERLAP_BYTES`] that was not sent since the last pause.
     overlap_bytes: usize,
     bytes: usize,
@@ -33,15 +32,8 @@ pub(super) struct Window<F> {
 
 impl<F: Future<Output = usize>> Window<F> {
     pub(super) fn new(bytes_max: usize) -> Self {
-        let now = Instant::now();
-        Self {
-            in_flight: FuturesUnordered::new(),
-            last_sent: now,
-            last_completed: now,
-            overlap_bytes: 0,
-            bytes: 0,
-            bytes_max,
-        }
+        let in_flight = FuturesUnordered::new();
+        Self { in_flight, last_sent: Instant::now(), overlap_bytes: 0, bytes: 0, bytes_max }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -50,13 +42,10 @@ impl<F: Future<Output = usize>> Window<F> {
 
     /// Adds a future that sends `bytes` bytes. The future must return that number when it completes.
     pub(super) fn push(&mut self, bytes: usize, sent: F) {
-        self.last_sent = Instant::now();
-        if self.is_empty() && self.last_sent - self.last_completed >= PAUSE_MIN {
-            self.overlap_bytes = OVERLAP_BYTES;
-        }
-        self.overlap_bytes = self.overlap_bytes.saturating_sub(bytes);
         self.in_flight.push(sent);
         self.bytes += bytes;
+        self.overlap_bytes = self.overlap_bytes.saturating_sub(bytes);
+        self.last_sent = Instant::now();
     }
 
     /// Returns true if the next item need not wait for those in flight, because little was sent since the last pause.
@@ -90,17 +79,22 @@ impl<F: Future<Output = usize>> Window<F> {
 
     async fn wait_for_one(&mut self) {
         self.bytes -= self.in_flight.next().await.expect("something is in flight");
-        self.last_completed = Instant::now();
     }
 
-    /// Awaits `step`, while also polling the futures in flight.
+    /// Awaits `step`, while also polling the futures in flight. A long wait with nothing in flight is a pause.
     pub(super) async fn drive_until<T>(&mut self, step: impl Future<Output = T>) -> T {
         let mut step = pin!(step);
         tokio::select! {
             biased;
-            () = self.drain() => step.await,
-            done = &mut step => done,
+            () = self.drain() => {}
+            done = &mut step => return done,
         }
+        let idle_since = Instant::now();
+        let done = step.await;
+        if idle_since.elapsed() >= PAUSE_MIN {
+            self.overlap_bytes = OVERLAP_BYTES;
+        }
+        done
     }
 }
 
@@ -154,7 +148,7 @@ mod tests {
     /// which each was sent, in ms.
     async fn sent_after_pause_ms(sizes: &[usize]) -> Vec<u128> {
         let mut window = Window::new(usize::MAX);
-        sleep(PAUSE_MIN).await;
+        window.drive_until(sleep(PAUSE_MIN)).await;
         let began = Instant::now();
         let mut sent = Vec::new();
         for &bytes in sizes {

@@ -55,7 +55,10 @@ def _start(testbed, table, name, binary, library=None):
     """Starts a build's cluster, and returns its loads for a table."""
     say(f"starting {name}")
     count = 1 if TABLES[table] is usage else 3
-    nodes = testbed.nodes(name, binary=binary, count=count, environment=testbed.disk.environment)
+    # `LD_PRELOAD` cannot name a library in a directory that has a space.
+    nodes = testbed.nodes(
+        name.replace(" ", "-"), binary=binary, count=count, environment=testbed.disk.environment
+    )
     return TABLES[table](testbed, nodes, library)
 
 
