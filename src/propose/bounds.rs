@@ -52,8 +52,9 @@ pub const COMMAND_BYTES_MAX: usize =
 pub const IN_FLIGHT_MAX: u8 = 24;
 /// With nothing in flight for this long, callers have paused. Callers who continue at once return sooner.
 pub const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// After a pause, groups or batches overlap until they add up to this size, which is that of about a hundred checks.
-pub const OVERLAP_BYTES: usize = 8 * 1024;
+/// After a pause, groups or batches overlap until they add up to this size, which is that of about 200 checks. A bulk
+/// group therefore always ends the overlap.
+pub const OVERLAP_BYTES: usize = BULK_BYTES_MIN;
 /// Maximum number of groups or batches that overlap after a pause.
 pub const OVERLAP_ITEMS_MAX: usize = 8;
 /// Maximum number of groups that wait on the leader to be proposed.
