@@ -36,7 +36,7 @@ tallykeep_primitives::records! {
     Expiries = Format::new("the expiries of a feed");
     Extent = Format::new("an extent of a feed");
     FinishedGrant = Format::new("a finished grant");
-    GrantHistory = Format::new("the monthly changes of a finished grant");
+    GrantHistory = Format::new("a grant's history");
     KeyRecord = Format::new("an idempotency key");
     KeyTotals = Format::new("the totals of idempotency keys");
     MonthsRecord = Format::new("the bounds of the recorded months");

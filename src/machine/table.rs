@@ -47,7 +47,7 @@ tallykeep_primitives::named_enum! {
         Session = "session",
         /// Outcomes that a session has not acknowledged: `session ‖ sequence` → outcomes.
         Outcome = "outcome",
-        /// Closed periods, finished grants and their monthly changes, while anything may refer to them: see [`super::limits::billing`].
+        /// Closed periods, finished grants and the histories of grants, while anything may refer to them: see [`super::limits::billing`].
         Billing = "billing",
         /// The times and the indexed fields of each block of audit entries: see [`super::audit::store`].
         Summary = "summary",

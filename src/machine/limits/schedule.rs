@@ -25,7 +25,7 @@ pub enum Task {
     RemoveOrphans,
     /// Counts the caps in some terms of a policy. The task names the policy by its number.
     CountCaps,
-    /// Removes the monthly changes of a finished grant after the usage retention. The task's value is the key of the account.
+    /// Removes a grant's history after the usage retention. The task's value is the key of the account.
     RemoveHistory,
 }
 

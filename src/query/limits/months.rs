@@ -297,11 +297,29 @@ mod tests {
         let now_ms = cluster.steady_ms;
         cluster.send(Operation::SetClock { to_ms: now_ms + 90 * DAY_MS });
         cluster.grant("a", "p", None);
+        cluster.change_grant("a", "p", GrantAction::Revoke { amount: 45 });
+        cluster.send(Operation::SetClock { to_ms: now_ms + 125 * DAY_MS });
         cluster.change_grant("a", "p", GrantAction::Revoke { amount: 40 });
         cluster.send(Operation::SetClock { to_ms: now_ms });
         cluster.change_grant("a", "p", GrantAction::Revoke { amount: 35 });
         assert_eq!(cluster.list("2026-12"), ["a/p 0+50+0-0-0-15=35"]);
         assert_eq!(cluster.list("2027-03"), ["a/p 35+0+0-0-0-0=35"]);
+    }
+
+    #[test]
+    fn account_does_not_grow_with_the_age_of_its_grant() {
+        let mut cluster = Cluster::start(SINCE_0_6);
+        cluster.grant("a", "p", None);
+        let mut sizes = Vec::new();
+        for amount in (40..50).rev() {
+            cluster.tick_at(cluster.steady_ms + 31 * DAY_MS);
+            cluster.change_grant("a", "p", GrantAction::Revoke { amount });
+            let rows = cluster.rows.table(Table::Cell);
+            sizes.push(rows.map(|(_, row)| row.len()).sum::<usize>());
+        }
+        assert_eq!(sizes[9], sizes[1]);
+        assert_eq!(cluster.list("2027-01"), ["a/p 50+0+0-0-0-1=49"]);
+        assert_eq!(cluster.list("2027-10"), ["a/p 41+0+0-0-0-1=40"]);
     }
 
     #[test]

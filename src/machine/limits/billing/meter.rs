@@ -66,7 +66,7 @@ pub struct MeterAdditions {
     pub late_holds: Vec<LateHolds>,
     /// Whether a denial has caused a `low_balance` notice, and the balance has not risen since.
     pub awaits_top_up: bool,
-    /// The changes of each of [`Meter::grants`] that has any, by its id.
+    /// The latest month's changes of each of [`Meter::grants`] that has any, by its id.
     pub changes: BTreeMap<String, MonthlyChanges>,
 }
 

@@ -527,8 +527,8 @@ impl<'a> LoadedAccount<'a> {
         Ok(())
     }
 
-    /// Moves the grants that can pay for nothing more from the meter at `index` into rows of their own, and removes
-    /// the expired months of the others.
+    /// Moves the grants that can pay for nothing more from the meter at `index` into rows of their own, and likewise
+    /// the earlier months of the others.
     fn store_finished_grants(&mut self, tx: &mut Transaction, index: usize) -> io::Result<()> {
         let meter = &mut self.account.meters[index];
         let last_end_ms = meter.periods.last().map_or(self.now_ms, |period| period.end_ms);
@@ -546,9 +546,13 @@ impl<'a> LoadedAccount<'a> {
             }
             grant::store_finished(tx, &self.key, finished, refundable_until_ms)?;
         }
-        let all = meter.additions.iter_mut().flat_map(|additions| additions.changes.values_mut());
-        for changes in all.filter(|changes| changes.0.len() > 1) {
-            changes.remove_expired(tx)?;
+        for (id, changes) in meter.additions.iter_mut().flat_map(|additions| &mut additions.changes)
+        {
+            if let Some(earlier) = changes.take_earlier() {
+                let grant = meter.grants.iter().find(|grant| grant.id == *id);
+                let grant = grant.expect("changes do not outlast their grant").clone();
+                months::store_history(tx, &self.key, &self.account.type_, grant, earlier)?;
+            }
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Records how each grant's balance has changed in each calendar month (rule 21).
 //!
 //! Only the months with a change are stored, and no balances: those follow from the grant's current balance. So nothing runs at the
-//! end of a month. The changes are part of the meter while the grant is, so that a debit writes no further row. They then move to a
-//! [`GrantHistory`].
+//! end of a month. The changes of a grant's latest month are part of its meter, so that a debit writes no further row. Earlier months
+//! move to a [`GrantHistory`], so that a debit costs no more as the grant ages. So does the last one when the grant leaves the meter.
 //!
 //! Invariants:
 //! - The changes of a grant, in its meter and in its history, are complete for each month that [`MonthsRecord`] does not exclude.
@@ -10,7 +10,7 @@
 //!   the account's key, so that a reader can list the accounts that no longer exist.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::{io, mem};
 
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,7 @@ pub struct Changes {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MonthlyChanges(pub BTreeMap<Month, Changes>);
 
-/// The row with the changes that a grant had when it left its meter.
+/// The row with the changes of a grant that are no longer in its meter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantHistory {
     /// The grant, without a balance.
@@ -58,7 +58,7 @@ pub struct GrantHistory {
     /// Its changes.
     pub changes: MonthlyChanges,
     /// When the row was written, in ms since the Unix epoch.
-    pub finished_ms: u64,
+    pub written_ms: u64,
 }
 
 impl MonthsRecord {
@@ -96,20 +96,29 @@ impl Changes {
 }
 
 impl MonthlyChanges {
-    fn merge(&mut self, other: Self) {
-        for (month, changes) in other.0 {
+    /// Adds changes that were recorded after these.
+    fn append(&mut self, later: Self) {
+        if let Some(first) = later.0.keys().next() {
+            self.move_future_into(*first);
+        }
+        for (month, changes) in later.0 {
             self.0.entry(month).or_default().add(changes);
         }
     }
 
-    /// Records changes that are dated `at_ms`. After the clock was set back, the months that have not begun move into the current
-    /// one, because credits could otherwise be used before they were returned.
-    pub(super) fn record(&mut self, changes: Changes, at_ms: u64, now_ms: u64) {
-        let current = Month::containing(now_ms);
+    /// Moves the months after `current`, which exist only if the clock was set back. Credits could otherwise be used before they
+    /// were returned.
+    fn move_future_into(&mut self, current: Month) {
         while let Some(future) = self.0.last_entry().filter(|last| *last.key() > current) {
             let moved = future.remove();
             self.0.entry(current).or_default().add(moved);
         }
+    }
+
+    /// Records changes that are dated `at_ms`.
+    pub(super) fn record(&mut self, changes: Changes, at_ms: u64, now_ms: u64) {
+        let current = Month::containing(now_ms);
+        self.move_future_into(current);
         let month = if at_ms < now_ms { Month::containing(at_ms) } else { current };
         self.0.entry(month).or_default().add(changes);
     }
@@ -132,8 +141,14 @@ impl MonthlyChanges {
         Credits { opening, granted, returned, used, expired, revoked, closing }
     }
 
+    /// Removes and returns all months but the latest, unless there is only one.
+    pub(super) fn take_earlier(&mut self) -> Option<Self> {
+        let latest = (self.0.len() > 1).then(|| self.0.pop_last())??;
+        Some(mem::replace(self, Self([latest].into())))
+    }
+
     /// Removes the months that ended longer ago than the usage retention.
-    pub(super) fn remove_expired(&mut self, tx: &mut Transaction) -> io::Result<()> {
+    fn remove_expired(&mut self, tx: &mut Transaction) -> io::Result<()> {
         let cutoff_ms = tx.confirmed_ms().saturating_sub(tx.settings.usage_retention_ms);
         while let Some(oldest) = self.0.first_entry().filter(|it| it.key().end_ms() <= cutoff_ms) {
             let (month, _) = oldest.remove_entry();
@@ -163,7 +178,7 @@ pub fn load_changes(
             let key = keys::history_key(account_key, &grant.id, grant.created_time);
             let mut changes = grants.remove(&key).map(|(_, earlier)| earlier).unwrap_or_default();
             let recent = meter.additions.as_ref().and_then(|it| it.changes.get(&grant.id));
-            changes.merge(recent.cloned().unwrap_or_default());
+            changes.append(recent.cloned().unwrap_or_default());
             grants.insert(key, (grant.clone(), changes));
         }
     }
@@ -182,28 +197,30 @@ pub(crate) fn start_recording(tx: &mut Transaction) -> io::Result<()> {
     Ok(())
 }
 
-/// Stores the changes of a grant that leaves its meter.
+/// Adds changes that leave a meter to their grant's history.
 pub(super) fn store_history(
     tx: &mut Transaction,
     account_key: &[u8],
     type_: &str,
     grant: Grant,
-    mut changes: MonthlyChanges,
+    later: MonthlyChanges,
 ) -> io::Result<()> {
     let key = keys::history_key(account_key, &grant.id, grant.created_time);
-    let finished_ms = tx.now_ms();
-    match read::<GrantHistory>(&tx.rows, Table::Billing, &key)? {
-        // A refund had refilled the grant.
-        Some(earlier) => changes.merge(earlier.changes),
+    let written_ms = tx.now_ms();
+    let mut changes = match read::<GrantHistory>(&tx.rows, Table::Billing, &key)? {
+        Some(earlier) => earlier.changes,
         None => {
-            let removal_ms = compute_removal_ms(tx, finished_ms);
+            let removal_ms = compute_removal_ms(tx, written_ms);
             Task::RemoveHistory.schedule(tx, removal_ms, &key, account_key)?;
             let marker = Account { type_: type_.to_owned(), meters: Vec::new() };
             tx.rows.write(Table::Billing, account_key.to_vec(), &marker);
+            MonthlyChanges::default()
         }
-    }
+    };
+    changes.append(later);
     changes.remove_expired(tx)?;
-    tx.rows.write(Table::Billing, key, &GrantHistory { grant, changes, finished_ms });
+    let grant = Grant { balance: 0, ..grant };
+    tx.rows.write(Table::Billing, key, &GrantHistory { grant, changes, written_ms });
     Ok(())
 }
 
@@ -215,11 +232,11 @@ pub(crate) fn remove_history(
 ) -> io::Result<()> {
     let history: Option<GrantHistory> = read(&tx.rows, Table::Billing, key)?;
     let history = history.ok_or_else(|| corrupt("an alarm refers to a missing history"))?;
-    let removal_ms = compute_removal_ms(tx, history.finished_ms);
+    let removal_ms = compute_removal_ms(tx, history.written_ms);
     if tx.confirmed_ms() < removal_ms {
         return Task::RemoveHistory.schedule(tx, removal_ms, key, account_key);
     }
-    MonthsRecord::mark_removed(tx, Month::containing(history.finished_ms))?;
+    MonthsRecord::mark_removed(tx, Month::containing(history.written_ms))?;
     tx.rows.delete(Table::Billing, key.to_vec());
     let (from, to) = keys::history_range(account_key);
     if tx.rows.scan(Table::Billing, &from, &to, 1)?.is_empty() {
@@ -228,8 +245,8 @@ pub(crate) fn remove_history(
     Ok(())
 }
 
-/// Returns a time by which the month of `finished_ms` has passed the usage retention. The month's exact end would make all its
+/// Returns a time by which the month of `written_ms` has passed the usage retention. The month's exact end would make all its
 /// histories due at once.
-fn compute_removal_ms(tx: &Transaction, finished_ms: u64) -> u64 {
-    finished_ms.saturating_add(31 * DAY_MS).saturating_add(tx.settings.usage_retention_ms)
+fn compute_removal_ms(tx: &Transaction, written_ms: u64) -> u64 {
+    written_ms.saturating_add(31 * DAY_MS).saturating_add(tx.settings.usage_retention_ms)
 }
