@@ -16,6 +16,7 @@ def describe(data, options):
         raise Failure(f"{data} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR")
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text(encoding="utf-8"))
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    is_shared = b"librocksdb.so" in Path(options.binary).read_bytes()
     return {
         "processor": f"{os.cpu_count()} cores, {model[1] if model else platform.machine()}",
         "memory": f"{memory_bytes / 1024**3:.0f} GiB",
@@ -23,7 +24,7 @@ def describe(data, options):
         "disk": disk,
         "system": platform.freedesktop_os_release()["PRETTY_NAME"],
         "tallykeep": f"{first_line([options.binary, '--version'])}, commit {_commit()}",
-    }
+    } | ({"RocksDB": "a shared library, unlike in the packages"} if is_shared else {})
 
 
 def first_line(command):
