@@ -355,7 +355,7 @@ async fn objects_command_lists_objects_by_prefix_and_prints_the_stored_rows_of_o
     let (code, _, stderr) = cluster.command("refund u1 --type wix --amount day=5").await;
     assert_eq!((code, stderr.contains("unknown_limit")), (Some(4), true), "{stderr}");
     let (code, stdout, _) = cluster.command("refund u1 --type other --amount day=5").await;
-    let unmatched = "refunded 0; [\"day\"] have no count, or are metered and need --type, its policy and the scope billing\n";
+    let unmatched = "refunded 0; [\"day\"] have no usage in that period, or are metered and need --type, its policy and the scope billing\n";
     assert_eq!((code, stdout.as_str()), (Some(0), unmatched));
     let (code, _, stderr) = cluster.command("refund u1 --type wix --amount -1").await;
     assert_eq!(code, Some(2), "{stderr}");

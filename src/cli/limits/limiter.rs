@@ -219,7 +219,7 @@ pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
         [] => format!("refunded {refunded}\n"),
         names => {
             format!(
-                "refunded {refunded}; {names:?} have no count, or are metered and need --type, its policy and the scope billing\n"
+                "refunded {refunded}; {names:?} have no usage in that period, or are metered and need --type, its policy and the scope billing\n"
             )
         }
     };

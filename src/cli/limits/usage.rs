@@ -143,7 +143,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             warn_if_partial(parse_header("x-expired-until"), parse_header("x-archived-until"));
             if let Some(count) = parse_header("x-redacted-omitted") {
                 errln!(
-                    "warning: {count} entries of the usage logs in this range are redacted, so statements may be missing"
+                    "warning: {count} entries of the usage logs in this range are redacted, so statements of any customer may be missing"
                 );
             }
         }

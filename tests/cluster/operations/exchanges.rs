@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use tallykeep_primitives::month::Month;
 
-use crate::support::{Api, Response, now_ms, wait_until};
+use crate::support::{Api, Response, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Response fields whose values are not compared, because they depend on the time of the request or
@@ -108,9 +108,13 @@ pub async fn store_samples(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     exchanges
 }
 
+async fn read_clock_ms(api: &Api, node: u64) -> u64 {
+    api.get_json(node, "/admin/clock").await["time"].as_u64().unwrap()
+}
+
 async fn store_counts(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     let send = async |request: &str, body| Exchange::new(request, body).send(api, node).await;
-    let now_ms = api.get_json(node, "/admin/clock").await["time"].as_u64().unwrap() / 1000 * 1000;
+    let now_ms = read_clock_ms(api, node).await / 1000 * 1000;
     let limits = json!([
         {"name": "fixed", "requests": 50, "windowMs": DAY_MS},
         {"name": "sliding", "requests": 60, "windowMs": 400 * DAY_MS, "algorithm": "sliding-window"},
@@ -183,7 +187,7 @@ async fn store_entries(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     api.put(node, &format!("/admin/legal-holds/{name}"), &hold).await;
     send("POST /log", entry(0)).await;
     // The second import is earlier than the first, so it begins another sorted run.
-    let noon_ms = now_ms() / DAY_MS * DAY_MS - 3 * DAY_MS / 2;
+    let noon_ms = read_clock_ms(api, node).await / DAY_MS * DAY_MS - 3 * DAY_MS / 2;
     for at_ms in [noon_ms + 1, noon_ms] {
         let imported = json!({"id": format!("{name}-{at_ms}"), "timestamp": at_ms, "type": name, "action": "old"});
         let response = send("POST /admin/import", json!({"entries": [imported]})).await;
