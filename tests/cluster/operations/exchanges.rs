@@ -5,8 +5,6 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use tallykeep_primitives::month::Month;
-
 use crate::support::{Api, Response, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -155,7 +153,6 @@ async fn store_counts(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
         Exchange::get(&format!("/reservations/{}", reservation.as_str().unwrap())),
         Exchange::get(&format!("/terms?type={name}&identifier=mallory")),
         Exchange::get(&format!("/grants?type={name}&identifier=alice")),
-        Exchange::get(&format!("/grants?type={name}&month={}", Month::containing(now_ms))),
         Exchange::get(&format!("/usage?type={name}&identifier=alice")),
         Exchange::new(
             "POST /query?binding=tallykeep.usage",

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tallykeep_primitives::month::Month;
 
 use super::backup::restore_nodes;
 use super::exchanges::{Exchange, store_samples};
@@ -228,7 +229,11 @@ async fn write_samples_to(release: &Path) {
     // SST files, while most of the second set is only in the Raft log.
     let mut exchanges = store_samples(&api, 1, "first").await;
     exchanges.extend(store_samples(&api, 1, "second").await);
-    exchanges.push(Exchange::get("/admin/legal-holds").record(&api, 1).await);
+    // `store_samples` cannot list the month, because it also runs on upgraded data, which has no figures for it.
+    let month = format!("/grants?type=first&month={}", Month::containing(now_ms()));
+    for path in ["/admin/legal-holds", &month] {
+        exchanges.push(Exchange::get(path).record(&api, 1).await);
+    }
 
     let log = "/do/AUDIT_LOGGER/name/proven";
     let id =
