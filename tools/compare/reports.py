@@ -43,7 +43,9 @@ def list_loads(nodes: Nodes) -> Iterator[Load]:
 
     def save_receipts() -> None:
         with tempfile.TemporaryDirectory(dir=nodes.directory) as directory:
-            table = nodes.command("usage", "--type=invoice", "--format=csv", "--receipts", directory)
+            table = nodes.command(
+                "usage", "--type=invoice", "--format=csv", "--receipts", directory
+            )
         _expect(table.count("\n") - 1, RECEIPTS)
 
     def list_open_periods() -> None:
