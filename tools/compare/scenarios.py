@@ -27,7 +27,7 @@ BATCHES = 24
 APART_CALLERS = 48
 ATOMIC_CALLERS = 64
 # This many entries of `fill.entries` make an export of 129 MB.
-EXPORT_ENTRIES = 292_000
+EXPORT_ENTRIES = 283_000
 # The credits with which each customer starts.
 GRANT = 10**10
 # The names of the workloads that appear in the benchmark table of README.md.
