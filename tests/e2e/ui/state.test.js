@@ -86,7 +86,9 @@ test("a change shows its error beside the input, and its own result with the nod
 
 test("a change that was sent is not cancelled or repeated, and its result appears in any view", async (t) => {
   const page = await signIn(t, "#/customer?identifier=slow&type=api");
-  const failing = await holdRequest(page, "**/terms?binding=RATE_LIMITER");
+  // The list of blocks reads a URL with the same end, which must not be held instead.
+  const url = `${endpoint}/terms?binding=RATE_LIMITER`;
+  const failing = await holdRequest(page, url);
   await press(page, "Block…");
   await press(page, "Block");
   await page.dialog.getByText("Sending…").waitFor();
@@ -96,7 +98,7 @@ test("a change that was sent is not cancelled or repeated, and its result appear
   await page.notices.filter({ hasText: /slow.*may have been applied/ }).waitFor();
 
   await visit(page, "#/customer?identifier=slow&type=api");
-  const succeeding = await holdRequest(page, "**/terms?binding=RATE_LIMITER");
+  const succeeding = await holdRequest(page, url);
   await press(page, "Block…");
   await press(page, "Block");
   await visit(page, "#/blocks");
