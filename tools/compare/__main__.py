@@ -1,4 +1,4 @@
-"""Compares three tallykeep nodes with Valkey, PostgreSQL, etcd and workerd, in about 15 minutes.
+"""Compares three tallykeep nodes with Valkey, PostgreSQL, etcd and workerd, in about 20 minutes.
 
 A full run writes its tables into the manual and README.md; other runs only print them. The exit
 code is 1 if a request fails, a client decides a check without the server, or a balance is wrong.
