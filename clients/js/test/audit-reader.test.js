@@ -14,7 +14,7 @@ const textOf = (stream) => new Response(stream).text();
 
 const queryEntries = async (client, filter) => (await client.query(filter)).entries;
 
-test("an export asks for no compression, which Node 20 reads in quadratic time", async (t) => {
+test("an export asks for no compression, which would slow it down on a fast network", async (t) => {
   const node = await startFakeNode(t, (_, response) => response.end("{}"));
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   assert.equal(await textOf(await client.export()), "{}");

@@ -1,12 +1,11 @@
 /** Compiles the JavaScript and TypeScript blocks of the manual as strict TypeScript. */
 
 import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
 import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { dirname, join, relative } from "node:path";
+import { dirname, join } from "node:path";
 import test from "node:test";
 import { fileURLToPath } from "node:url";
-
-import ts from "typescript";
 
 const root = fileURLToPath(new URL("../../../", import.meta.url));
 const manual = readdirSync(join(root, "docs"), { recursive: true }).filter((path) => path.endsWith(".md"));
@@ -14,7 +13,7 @@ const PAGES = ["README.md", "clients/js/README.md", ...manual.map((path) => `doc
 const BLOCK = /^ *```[jt]s\n(.*?)^ *```$/gms;
 const FILE_NAME = /^\/\/ ([\w./-]+)\.[cm]?[jt]s\n/;
 /** JavaScript cannot state the types of parameters, so a reader adds them. */
-const UNTYPED_PARAMETER_CODES = [7006, 7019, 7031];
+const UNTYPED_PARAMETER = /: error TS(7006|7019|7031):/;
 /** test/types.test.js compiles this page's block as examples/worker, with Cloudflare's types. */
 const WORKER_PAGE = "docs/guide/workers.md";
 /** These are parts of the reader's Worker in moving-in.md. Its export route is an excerpt of `fetch`. */
@@ -55,23 +54,20 @@ test("the manual's blocks compile as strict TypeScript", (t) => {
   );
   assert.ok(files.length > 40);
   writeFileSync(join(directory, "docs/guide/moving-in.md/app.ts"), READERS_APP);
-  const program = ts.createProgram(files, {
+  const compilerOptions = {
     strict: true,
-    target: ts.ScriptTarget.ES2023,
-    module: ts.ModuleKind.NodeNext,
-    moduleDetection: ts.ModuleDetectionKind.Force,
+    target: "ES2024",
+    module: "NodeNext",
+    moduleDetection: "force",
     experimentalDecorators: true,
     skipLibCheck: true,
     types: ["node"],
-    typeRoots: [join(root, "clients/js/node_modules/@types")],
-  });
-  const errors = ts
-    .getPreEmitDiagnostics(program)
-    .filter(({ code }) => !UNTYPED_PARAMETER_CODES.includes(code))
-    .map(({ file, start, messageText }) => {
-      const place =
-        file && `${relative(directory, file.fileName)}:${file.getLineAndCharacterOfPosition(start).line + 1}`;
-      return `${place}: ${ts.flattenDiagnosticMessageText(messageText, "\n")}`;
-    });
+    noEmit: true,
+  };
+  writeFileSync(join(directory, "tsconfig.json"), JSON.stringify({ compilerOptions, files }));
+  const tsc = join(root, "clients/js/node_modules/.bin/tsc");
+  const { stdout, stderr } = spawnSync(tsc, ["--pretty", "false"], { cwd: directory, encoding: "utf8" });
+  assert.equal(stderr, "");
+  const errors = stdout.split("\n").filter((line) => line !== "" && !UNTYPED_PARAMETER.test(line));
   assert.equal(errors.length, 0, errors.join("\n"));
 });

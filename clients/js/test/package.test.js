@@ -13,7 +13,6 @@ import { build } from "esbuild";
 
 const run = promisify(execFile);
 const root = fileURLToPath(new URL("../", import.meta.url));
-const tsc = fileURLToPath(import.meta.resolve("typescript/lib/tsc.js"));
 const manifest = JSON.parse(await readFile(join(root, "package.json"), "utf8"));
 
 test("the npm package can be installed and imported without its optional peer dependencies", async (t) => {
@@ -59,8 +58,7 @@ test("the npm package can be installed and imported without its optional peer de
     ["TallykeepStorage"],
   ]);
 
-  // Check that the type declarations are also found with TypeScript's `node10` module resolution, which ignores
-  // `exports` in package.json and reads `typesVersions` instead.
+  // Check that a CommonJS module finds the type declarations.
   await writeFile(
     join(directory, "main.cts"),
     `import { rateLimit, TallykeepStore } from "tallykeep-client/express";
@@ -70,19 +68,18 @@ test("the npm package can be installed and imported without its optional peer de
      // @ts-expect-error
      export const all = [rateLimit, TallykeepStore, tallykeepStore, SameStore, TallykeepStorage] satisfies number[];`,
   );
-  const settings = [
-    "--module",
-    "commonjs",
-    "--moduleResolution",
-    "node10",
-    "--target",
-    "es2022",
-    "--skipLibCheck",
-    "--noEmit",
-  ];
-  await run(process.execPath, [tsc, ...settings, "main.cts"], { cwd: directory }).catch(({ stdout }) =>
+  const settings = ["--module", "nodenext", "--skipLibCheck", "--noEmit"];
+  await run(join(root, "node_modules/.bin/tsc"), [...settings, "main.cts"], { cwd: directory }).catch(({ stdout }) =>
     assert.fail(stdout),
   );
+});
+
+test("TypeScript 5's `node10` module resolution, which ignores `exports`, is given the same declarations", () => {
+  for (const [name, { require }] of Object.entries(manifest.exports)) {
+    if (require === undefined) continue;
+    const declarations = name === "." ? [manifest.types] : manifest.typesVersions["*"][name.slice(2)];
+    assert.deepEqual(declarations, [require.replace(/js$/, "d.ts")]);
+  }
 });
 
 test("only two dependencies are required, and development dependencies are pinned", () => {
@@ -124,8 +121,8 @@ test("the bundle for Next.js middleware does not name setImmediate, about which 
 });
 
 test("importing the package does not replace the global fetch dispatcher", async () => {
-  const program =
-    'await import("tallykeep-client"); console.log(Symbol.for("undici.globalDispatcher.1") in globalThis)';
+  const program = `await import("tallykeep-client");
+    console.log(Object.getOwnPropertySymbols(globalThis).some((key) => /globalDispatcher/.test(key.description)))`;
   assert.equal((await run(process.execPath, ["--input-type=module", "-e", program], { cwd: root })).stdout, "false\n");
 });
 

@@ -94,8 +94,7 @@ test("a call with an explicit idempotency key is sent in a separate batch", asyn
 
 test("a flood of checks neither drops nor delays the commit of a reservation", async (t) => {
   captureErrors(t);
-  let unblock;
-  const blocked = new Promise((resolve) => (unblock = resolve));
+  const { promise: blocked, resolve: unblock } = Promise.withResolvers();
   const { client, batches } = await setUp(t, (kind) => kind === "checks" && blocked);
   // Long limit names make each check larger, so fewer calls are needed to fill the queue.
   const limits = times(8, (index) => ({ requests: 1, windowMs: 1_000, name: `${index}`.repeat(64) }));

@@ -1,7 +1,9 @@
 /** Tests endpoints that speak an unexpected protocol. runtimes.test.js covers certificates. */
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import test from "node:test";
+import { createServer } from "node:tls";
 
 import { checkRateLimit, durableObjects } from "tallykeep-client";
 
@@ -16,6 +18,17 @@ test("an endpoint that does not speak HTTP or TLS is a configuration error, not 
   await assertNotTallykeep(t, ssh.endpoint, /HTTP/);
   const plain = await startFakeNode(t, allow);
   await assertNotTallykeep(t, plain.endpoint.replace("http:", "https:"), /SSL/);
+});
+
+test("the Node.js transport does not offer HTTP/2", async (t) => {
+  const offered = new Set();
+  // The handshake fails after the offer, because the server selects no protocol.
+  const server = createServer({ ALPNCallback: ({ protocols }) => void offered.add(protocols.join()) });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close());
+  const env = durableObjects({ endpoints: [`https://127.0.0.1:${server.address().port}`], timeoutMs: 60_000 });
+  await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), { code: "not_tallykeep" });
+  assert.deepEqual([...offered], ["http/1.1"]);
 });
 
 test("a timeout is treated as an outage even if another endpoint is not a tallykeep node", async (t) => {

@@ -6,7 +6,6 @@ import test from "node:test";
 import { fileURLToPath } from "node:url";
 
 const root = fileURLToPath(new URL("../", import.meta.url));
-const tsc = fileURLToPath(import.meta.resolve("typescript/lib/tsc.js"));
 
 for (const project of [
   "test/types/workers.json",
@@ -16,7 +15,7 @@ for (const project of [
   "examples/worker",
 ]) {
   test(`${project} compiles with only the expected type errors`, () => {
-    const { status, stdout } = spawnSync(process.execPath, [tsc, "-p", project], { cwd: root, encoding: "utf8" });
+    const { status, stdout } = spawnSync("node_modules/.bin/tsc", ["-p", project], { cwd: root, encoding: "utf8" });
     assert.equal(status, 0, stdout);
   });
 }

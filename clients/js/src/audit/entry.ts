@@ -5,7 +5,7 @@
 
 import { sha256 } from "@noble/hashes/sha2.js";
 
-import { isLongerThan, toHex, toUtf8 } from "../util/bytes.js";
+import { isLongerThan, toUtf8 } from "../util/bytes.js";
 import { truncateWithDigest, normalizeName } from "../util/name.js";
 import { parseId, spellDistinctId } from "../util/values.js";
 import { createReplacer, expandBuiltIn } from "./built-ins.js";
@@ -147,7 +147,7 @@ function truncateValue(value: unknown, path: string): { text: string; alteration
   const whole = typeof value === "string" ? value : JSON.stringify(value);
   const bytes = toUtf8(whole);
   const text = NAME_FIELDS.includes(path) ? normalizeName(whole) : truncateWithDigest(bytes);
-  return { text, alteration: { path, how: "cut", bytes: bytes.length, sha256: toHex(sha256(bytes)) } };
+  return { text, alteration: { path, how: "cut", bytes: bytes.length, sha256: sha256(bytes).toHex() } };
 }
 
 /** Returns the size of a value's JSON. */

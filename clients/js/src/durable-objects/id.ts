@@ -9,7 +9,7 @@
 import { hmac } from "@noble/hashes/hmac.js";
 import { sha256 } from "@noble/hashes/sha2.js";
 
-import { fromHex, randomBytes, toLossyUtf8, toHex, toUtf8, toWtf8 } from "../util/bytes.js";
+import { randomBytes, toLossyUtf8, toUtf8, toWtf8 } from "../util/bytes.js";
 
 /** Length of each half of an id. */
 const HALF_BYTES = 16;
@@ -81,7 +81,7 @@ export class IdFactory {
       throw new TypeError("Invalid Durable Object ID: must be 64 hex digits");
     }
     const hex = digits.toLowerCase();
-    if (this.#appendMac(fromHex(hex).subarray(0, HALF_BYTES)) !== hex) {
+    if (this.#appendMac(Uint8Array.fromHex(hex).subarray(0, HALF_BYTES)) !== hex) {
       throw new TypeError("Durable Object ID is not valid for this namespace.");
     }
     return new ObjectId(hex, undefined);
@@ -101,7 +101,7 @@ export class IdFactory {
   }
 
   #appendMac(half: Uint8Array): string {
-    return toHex(half) + toHex(this.#mac(half));
+    return half.toHex() + this.#mac(half).toHex();
   }
 
   #mac(message: Uint8Array): Uint8Array {

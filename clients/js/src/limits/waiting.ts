@@ -54,8 +54,7 @@ class WaitQueue {
   /** Waits for the earlier callers. Returns a function that admits the next one, or undefined at the deadline. */
   async reachFront(deadlineMs: number, signal: AbortSignal | undefined): Promise<(() => void) | undefined> {
     const earlier = this.#last;
-    let leave!: () => void;
-    const left = new Promise<void>((resolve) => (leave = resolve));
+    const { promise: left, resolve: leave } = Promise.withResolvers<void>();
     this.#last = earlier.then(() => left);
     let isFirst = false;
     try {

@@ -2,7 +2,7 @@
 
 import { connect, createFetch } from "#transport";
 
-import { randomBytes, toHex } from "../util/bytes.js";
+import { randomBytes } from "../util/bytes.js";
 import { parseReply, type Reply } from "../error.js";
 import { LANES } from "../limits/backlog.js";
 import { FailureLog } from "../util/failure-log.js";
@@ -88,7 +88,7 @@ export class Cluster {
    */
   newIdempotencyKey(retryMs = this.settings.timeoutMs): string {
     // Browsers do not provide `randomUUID` on pages without TLS.
-    const key = crypto.randomUUID?.() ?? toHex(randomBytes(16));
+    const key = crypto.randomUUID?.() ?? randomBytes(16).toHex();
     return `"${key}";ttl=${Math.ceil(retryMs / 1000) + KEY_TTL_MARGIN_S}`;
   }
 

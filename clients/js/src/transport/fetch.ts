@@ -41,7 +41,7 @@ async function exchange(
   controller: AbortController,
   send: typeof fetch,
 ): Promise<WireResponse> {
-  // Node 20 decompresses a stream in quadratic time, because it copies the socket's backlog again and again.
+  // On a fast network, gzip slows an export down: Node.js needs over three times as much CPU time to read it.
   if (HAS_NODE_APIS && method === "GET") headers = { ...headers, "accept-encoding": "identity" };
   // Nodes never redirect, and the token must not be sent to another server.
   const init = { method, headers, body: body ?? null, redirect: "manual", signal: controller.signal } as const;

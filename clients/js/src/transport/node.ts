@@ -13,6 +13,8 @@ import type { Settings } from "../options.js";
 import { RESPONSE_BYTES_MAX, TIMEOUT, type WireResponse, type Transport } from "./transport.js";
 
 const OPTIONS = {
+  // With HTTP/2, all queues would compete for the streams of one connection.
+  allowH2: false,
   // A node closes idle connections after 75 s, and most proxies after 60 s. Idle connections do not keep the process
   // alive.
   keepAliveTimeout: 30_000,
@@ -50,7 +52,7 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
   const { origin } = new URL(endpoint);
   const prefix = endpoint.slice(origin.length);
   // Otherwise, each connection would build its own context, which is slow when a flood opens many.
-  const open = buildConnector({ secureContext: createSecureContext({ ca }) });
+  const open = buildConnector({ allowH2: OPTIONS.allowH2, secureContext: createSecureContext({ ca }) });
   const connecting = new Set<ReturnType<typeof open>>();
   const awaited = new Set<Promise<WireResponse>>();
   const connectSocket = (...[options, callback]: Parameters<typeof open>) => {
@@ -88,30 +90,28 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
     const result = new Promise<WireResponse>((resolve, reject) => {
       const chunks: Buffer[] = [];
       let status = 0;
-      let fields: Buffer[] = [];
+      let fields: Record<string, string | string[] | undefined>;
       send = () =>
         pool.dispatch(
           { method: method as "POST", path: prefix + path, headers, body },
           {
-            onConnect(abortRequest) {
-              abort = abortRequest;
+            onRequestStart(controller) {
+              abort = () => controller.abort(new Error("the attempt was cancelled"));
               if (isCancelled) abort();
             },
-            onHeaders(statusCode, rawHeaders) {
+            onResponseStart(_, statusCode, responseHeaders) {
               status = statusCode;
               respondedAtMs = performance.now();
-              fields = rawHeaders;
-              return true;
+              fields = responseHeaders;
             },
-            onData(chunk) {
+            onResponseData(_, chunk) {
               chunks.push(chunk);
-              return true;
             },
-            onComplete() {
+            onResponseEnd() {
               const text = (chunks.length === 1 ? chunks[0]! : Buffer.concat(chunks)).toString();
-              resolve({ status, text, header: (name) => findHeader(fields, name) });
+              resolve({ status, text, header: (name) => firstValue(fields[name]) });
             },
-            onError: reject,
+            onResponseError: (_, error) => reject(error),
           },
         );
     });
@@ -142,14 +142,7 @@ export function connect(endpoint: string, { ca }: Settings): Transport {
   };
 }
 
-/**
- * Returns the value of a header, or null if it is missing.
- * @param fields Alternating header names and values.
- */
-function findHeader(fields: readonly Buffer[], name: string): string | null {
-  for (let index = 0; index < fields.length; index += 2) {
-    const field = fields[index]!;
-    if (field.length === name.length && field.toString().toLowerCase() === name) return fields[index + 1]!.toString();
-  }
-  return null;
+/** Returns the first value of a header, or null if it is missing. */
+function firstValue(values: string | string[] | undefined): string | null {
+  return (Array.isArray(values) ? values[0] : values) ?? null;
 }

@@ -3,16 +3,6 @@
 const encoder = new TextEncoder();
 const decoder = new TextDecoder();
 
-/** Encodes bytes as lowercase hexadecimal digits. */
-export function toHex(bytes: Uint8Array): string {
-  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
-}
-
-/** Decodes an even number of hexadecimal digits. */
-export function fromHex(digits: string): Uint8Array {
-  return Uint8Array.from(digits.match(/../g) ?? [], (pair) => Number.parseInt(pair, 16));
-}
-
 export function toUtf8(text: string): Uint8Array<ArrayBuffer> {
   return encoder.encode(text) as Uint8Array<ArrayBuffer>;
 }
@@ -22,20 +12,15 @@ export function toUtf8(text: string): Uint8Array<ArrayBuffer> {
  * cannot encode, becomes a three-byte sequence (WTF-8).
  */
 export function toWtf8(text: string): Uint8Array {
-  if (isWellFormed(text)) return toUtf8(text);
+  if (text.isWellFormed()) return toUtf8(text);
   const encodeSurrogate = (code: number) => [0xe0 | (code >> 12), 0x80 | ((code >> 6) & 0x3f), 0x80 | (code & 0x3f)];
-  const encode = (one: string) => (isWellFormed(one) ? [...toUtf8(one)] : encodeSurrogate(one.charCodeAt(0)));
+  const encode = (one: string) => (one.isWellFormed() ? [...toUtf8(one)] : encodeSurrogate(one.charCodeAt(0)));
   return Uint8Array.from([...text].flatMap(encode));
 }
 
 /** Returns a name as workerd reports it: each byte that is not valid UTF-8 becomes U+FFFD. */
 export function toLossyUtf8(text: string): string {
-  return isWellFormed(text) ? text : decoder.decode(toWtf8(text));
-}
-
-/** Returns true if the text contains no unpaired surrogate. `String.prototype.isWellFormed` would require ES2024. */
-function isWellFormed(text: string): boolean {
-  return !/\p{Surrogate}/u.test(text);
+  return text.isWellFormed() ? text : decoder.decode(toWtf8(text));
 }
 
 /** Returns `count` cryptographically random bytes. */

@@ -5,7 +5,7 @@
 
 import { sha256 } from "@noble/hashes/sha2.js";
 
-import { isLongerThan, toHex, toUtf8 } from "./bytes.js";
+import { isLongerThan, toUtf8 } from "./bytes.js";
 
 /** Maximum length of a name that the cluster accepts. */
 export const NAME_BYTES_MAX = 512;
@@ -31,7 +31,7 @@ export function truncateWithDigest(bytes: Uint8Array): string {
   let end = Math.min(PREFIX_BYTES_MAX, bytes.length);
   while ((bytes[end]! & 0xc0) === 0x80) end -= 1;
   const start = new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes.subarray(0, end));
-  return `${start}...sha256:${toHex(sha256(bytes))}`;
+  return `${start}...sha256:${sha256(bytes).toHex()}`;
 }
 
 function escapeCharacter(character: string): string {
