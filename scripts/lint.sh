@@ -11,10 +11,6 @@ if conda_install lint actionlint=1.7.12 biome=2.4.10 cargo-deny=0.19.0 go-shfmt=
   ruff=0.16.9 shellcheck=0.11.0; then
   PATH=$tools/lint/bin:$PATH
 fi
-if conda_install typescript typescript=5.9.3; then
-  # The package's own bin/tsc works only in an activated environment.
-  PATH=$tools/typescript/lib/node_modules/typescript/bin:$PATH:$tools/typescript/bin
-fi
 
 code=0
 run() {
@@ -49,7 +45,11 @@ for file in $(find tools -name '*.py' | grep -vxFf .config/untyped.txt); do
   run mypy "$file" --config-file .config/mypy.ini --cache-dir "$target/mypy" --no-error-summary
 done
 run biome ci --error-on-warnings
-run tsc --project .config/tsconfig.json
+if have npx; then
+  run npx --yes --package typescript@7.1.2 tsc --project .config/tsconfig.json
+else
+  not_checked "the types of the web page: install Node 26"
+fi
 run shfmt --indent 2 --case-indent --diff "${shell[@]}"
 run shellcheck --rcfile .config/shellcheckrc --external-sources "${shell[@]}"
 run actionlint .github/workflows/*.yml
