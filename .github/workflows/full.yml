@@ -35,7 +35,7 @@ jobs:
     timeout-minutes: 240
     # Several parts need root on Debian, and create namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --tmpfs /dev/shm:exec,size=8g
     env:
       PART: ${{ matrix.part }}
@@ -55,7 +55,7 @@ jobs:
           apt-get install --yes --no-install-recommends chromium iproute2 jq libclang-dev python3-pip python3-venv
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
       - uses: taiki-e/install-action@v2
         with:
