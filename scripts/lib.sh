@@ -75,7 +75,7 @@ python_install() {
 
 # Installs the dependencies of the npm project in the folder $1, skipping install scripts. Then builds the project.
 npm_install() {
-  have npm || fail "Node 20.10 or later is needed: https://nodejs.org"
+  have npm || fail "Node 26 or later is needed: https://nodejs.org"
   (cd "$1" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error && npm run --silent --if-present build)
 }
 
