@@ -49,7 +49,7 @@ compile_rocksdb() {
   export ROCKSDB_CXX=${CXX:-c++}
   CXX=$PWD/scripts/rocksdb-c++ ROCKSDB_COMPILE=1 \
     cargo build --release --locked --package librocksdb-sys --target-dir "$compiled/build"
-  mv "$compiled/build/${CARGO_BUILD_TARGET:-}"/release/build/librocksdb-sys-*/out/librocksdb.a "$compiled"
+  mv "$compiled/build/${CARGO_BUILD_TARGET:-}"/release/build/librocksdb-sys/*/out/librocksdb.a "$compiled"
   rm -rf "$compiled/build"
 }
 

@@ -2,7 +2,7 @@
 #
 # From the repository's root. The first build takes about 17 minutes on two cores.
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends clang libclang-dev \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /build

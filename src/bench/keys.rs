@@ -1,6 +1,6 @@
 //! Chooses the identifier of each check as a zero-based number, according to a distribution.
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 use rand_distr::{Distribution as _, Zipf};
 
 /// The exponent of [`Distribution::Zipf`], as in the YCSB benchmark.

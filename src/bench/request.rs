@@ -2,9 +2,9 @@
 
 use std::io::{self, Write};
 
+use rand::RngExt;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 
 use super::Args;
 use super::keys::KeyGenerator;
@@ -36,7 +36,7 @@ pub(super) struct RequestGenerator<'a> {
 
 impl<'a> RequestGenerator<'a> {
     pub(super) fn new(args: &'a Args) -> Self {
-        let mut rng = StdRng::from_os_rng();
+        let mut rng = rand::make_rng::<StdRng>();
         // The default prefix is unique, so that the counts of earlier runs do not matter.
         let prefix =
             args.prefix.clone().unwrap_or_else(|| format!("bench-{:08x}-", rng.random::<u32>()));

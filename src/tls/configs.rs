@@ -16,6 +16,10 @@ use super::files::{Ca, ParsedFiles};
 /// Protocols of the listener for clients, in order of preference.
 const ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
+#[expect(
+    deprecated,
+    reason = "rustls prefers aws-lc, which is large, and signatures need ring anyway"
+)]
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
@@ -24,7 +28,7 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 /// no effect.
 pub fn install_provider() {
     // An error means that there is one already.
-    let _ = ring::default_provider().install_default();
+    let _ = Arc::unwrap_or_clone(provider()).install_default();
 }
 
 /// TLS between peers: version 1.3, with a certificate on both sides. Sessions are not resumed, because a resumed

@@ -1,6 +1,6 @@
 //! Generates new inputs by mutating existing ones.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -569,6 +569,7 @@ impl Client {
     }
 
     /// Sends an operation to a random node. The error is either [`Response::Unknown`] or [`Response::Unchanged`].
+    #[expect(clippy::result_large_err, reason = "a response can contain an outcome")]
     async fn send_once(
         &mut self,
         key: Option<IdempotencyKey>,

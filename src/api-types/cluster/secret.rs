@@ -7,8 +7,8 @@
 use std::fmt;
 use std::io;
 
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
@@ -28,7 +28,7 @@ impl Secret {
     /// If the system's random number generator fails.
     pub fn generate(id: &str) -> io::Result<Self> {
         let mut bytes = [0; 32];
-        OsRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
+        SysRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
         Ok(Self(format!("{PREFIX}{id}_{}", hex::encode(bytes))))
     }
 
@@ -55,7 +55,7 @@ impl fmt::Debug for Secret {
 /// If the system's random number generator fails.
 pub fn new_token_id() -> io::Result<[u8; 8]> {
     let mut bytes = [0; 8];
-    OsRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
+    SysRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
     Ok(bytes)
 }
 

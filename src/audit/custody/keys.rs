@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -114,7 +114,7 @@ impl Keys {
 
 fn random_seed() -> io::Result<Seed> {
     let mut seed = Seed::default();
-    OsRng.try_fill_bytes(&mut seed).map_err(io::Error::other)?;
+    SysRng.try_fill_bytes(&mut seed).map_err(io::Error::other)?;
     Ok(seed)
 }
 

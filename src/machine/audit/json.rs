@@ -56,7 +56,7 @@ fn find_quote_or_backslash(bytes: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
     let (words, rest) = bytes.as_chunks();
     for (index, word) in words.iter().enumerate() {
-        let [quotes, backslashes] = [b'"', b'\\'].map(|byte| {
+        let [quotes, backslashes] = br#""\"#.map(|byte| {
             // The high bit of the first byte that is zero in `difference` is set, and no bit before it.
             let difference = u64::from_le_bytes(*word) ^ (ONES * u64::from(byte));
             difference.wrapping_sub(ONES) & !difference & (ONES << 7)

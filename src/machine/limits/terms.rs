@@ -192,7 +192,7 @@ fn replace_row(
         policy.blocks = policy.blocks.map(|blocks| blocks.saturating_add_signed(blocks_delta));
         let is_obsolete = policy.is_placeholder() && policy.rows == 0;
         totals.policies -= u64::from(is_obsolete);
-        policy::write_row(tx, policy_key, Some(&policy).filter(|_| !is_obsolete));
+        policy::write_row(tx, policy_key, (!is_obsolete).then_some(&policy));
         tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &totals);
     }
 

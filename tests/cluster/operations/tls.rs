@@ -12,7 +12,7 @@ use rcgen::{
     date_time_ymd,
 };
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring;
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
@@ -160,9 +160,14 @@ struct TestDialer {
     config: Arc<ClientConfig>,
 }
 
+#[expect(deprecated, reason = "the nodes use this provider")]
+fn provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 impl TestDialer {
     fn with(identity: Option<(CertificateDer<'static>, PrivateKeyDer<'static>)>) -> Arc<dyn Dial> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider()))
             .with_safe_default_protocol_versions()
             .expect("versions")
             .dangerous()
@@ -222,7 +227,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider().signature_verification_algorithms.supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
 }
 

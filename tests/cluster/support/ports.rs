@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::ops::Range;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// The ports to choose from. `tests/support/installed.sh` uses lower ports, and ephemeral ports start at 32768 or
 /// higher.

@@ -22,8 +22,8 @@ build_release() {
   local sources=$target/previous/$1
   extract_release "$1"
   export "$2=$sources/target/debug/tallykeep"
-  # Share the tools and the compiled dependencies with the working tree, by building the same targets as `need_program`.
-  # The crates of the releases do not replace each other, because their version numbers differ.
+  # The releases share their tools and compiled dependencies. Their own crates do not replace each other, because their
+  # version numbers differ.
   [ -e "${!2}" ] ||
     CARGO_TARGET_DIR=$target CARGO_BUILD_BUILD_DIR=$target "$sources/scripts/cargo.sh" build \
       --locked --bin tallykeep --example start --target-dir "$sources/target"

@@ -5,7 +5,7 @@
 //! harmful settings at each start, such as a retention of one second. If those settings took effect, the cluster would
 //! lose audit entries or reject requests.
 
-use rand::Rng;
+use rand::RngExt;
 
 use tallykeep_machine::{
     ExplicitSettings, FileSettings, Settings, SettingsRecord, Table, Write, keys,

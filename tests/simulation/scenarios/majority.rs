@@ -329,7 +329,7 @@ fn follower_is_ready_within_5_seconds_after_the_network_stops_blocking_its_snaps
         let [leader, follower, _] = cluster.roles().await;
         let proposer = leader.process().expect("the node is running").proposer.clone();
         let writes = async {
-            for number in 0.. {
+            for number in 0..u64::MAX {
                 proposer.execute(None, workload::log(number)).await.expect("the entry is logged");
                 sleep(SECOND / 100).await;
             }

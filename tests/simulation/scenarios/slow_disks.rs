@@ -81,7 +81,6 @@ async fn measure_failover(cluster: &Cluster, loss: Loss, case: &str) -> Duration
 }
 
 /// Runs each kind of loss on a new cluster, whose leader and followers need `delays_ms` for each sync.
-#[expect(clippy::print_stderr, reason = "the times are of interest when timeouts change")]
 fn assert_failover(delays_ms: [u64; 3]) {
     let seeds = std::env::var("SIMULATION_SEEDS").map_or(1, |text| text.parse().expect("a number"));
     for seed in 1..=seeds {

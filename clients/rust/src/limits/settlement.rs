@@ -181,7 +181,7 @@ impl Settlement {
             }
             // Neither a policy nor the reserved cost confirms these names, so the charge may be rejected.
             if let (Cost::All(reserved), Some(Cost::ByName(_))) = (&usage.cost, &stated) {
-                usage.estimate = Some(*reserved).filter(|_| !are_names_known);
+                usage.estimate = (!are_names_known).then_some(*reserved);
             }
             let cost = match &stated {
                 Some(actual) => usage.cost.settle(actual, &metered),

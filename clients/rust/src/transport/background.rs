@@ -51,7 +51,7 @@ impl BackgroundEntry {
     /// During an outage, this marks the entry as pending at once, because the process may be killed before a task runs.
     pub(crate) fn new(calls: &Calls, json: Bytes) -> Self {
         // If the application's logger forwards to the audit log, marking its entries would never end.
-        let mut unmarked = Some(json.clone()).filter(|_| !local_log::is_writing());
+        let mut unmarked = (!local_log::is_writing()).then(|| json.clone());
         let mark = unmarked.take_if(|_| *calls.are_entries_failing.borrow()).map(mark_entry);
         Self { item: PendingItem(Kind::BackgroundEntries, Some(json)), mark, unmarked }
     }

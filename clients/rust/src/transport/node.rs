@@ -46,6 +46,7 @@ pub(crate) struct Transport {
 
 impl Transport {
     /// Sends a request to `endpoint`, a URL without a trailing slash.
+    #[expect(clippy::result_large_err, reason = "a response is about as large")]
     pub(crate) async fn send(
         &self,
         endpoint: &str,

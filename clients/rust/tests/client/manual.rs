@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::fake::dead_endpoint;
-use crate::nodes::Cluster;
+use crate::nodes::{Cluster, find_profile_directory};
 
 /// The names of the examples, in the order in which the pages show them.
 const EXAMPLES: [&str; 7] =
@@ -31,11 +31,9 @@ fn find_samples(pages: &str) -> Vec<(&str, &str)> {
         .collect()
 }
 
-/// Returns the path of an example's binary. Cargo puts this test in `target/<profile>/deps`, and the examples in
-/// `target/<profile>/examples`.
+/// Returns the path of an example's binary.
 fn program(example: &str) -> PathBuf {
-    let tests = std::env::current_exe().unwrap();
-    tests.parent().unwrap().with_file_name("examples").join(example)
+    find_profile_directory().join("examples").join(example)
 }
 
 #[test]

@@ -83,14 +83,19 @@ impl Drop for Cluster {
     }
 }
 
+/// Returns `target/<profile>`. Cargo does not specify how deep below that directory it puts a test.
+pub fn find_profile_directory() -> PathBuf {
+    let test_program = std::env::current_exe().unwrap();
+    let directory = test_program.ancestors().find(|path| path.join("examples").is_dir());
+    directory.expect("the test is below cargo's target directory").to_owned()
+}
+
 /// Returns `TALLYKEEP_BIN` if it is set, and otherwise the server that was built with the same cargo profile as this test.
 fn find_server_program() -> PathBuf {
     if let Some(program) = std::env::var_os("TALLYKEEP_BIN").filter(|path| !path.is_empty()) {
         return program.into();
     }
-    let test_program = std::env::current_exe().unwrap();
-    let deps_directory = test_program.parent().unwrap();
-    let program = deps_directory.with_file_name("tallykeep");
+    let program = find_profile_directory().join("tallykeep");
     assert!(
         program.is_file(),
         "{} is missing: build the server with the same cargo profile as the tests, or set TALLYKEEP_BIN",

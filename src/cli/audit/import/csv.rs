@@ -81,7 +81,7 @@ fn detect_delimiter(beginning: &[u8]) -> u8 {
         let mut rows = build_reader(*delimiter).from_reader(beginning).into_records().flatten();
         rows.find(|row| row.as_slice().contains(char::is_alphanumeric)).map(|row| row.len())
     };
-    [b'\t', b';', b','].into_iter().max_by_key(count_cells).unwrap_or(b',')
+    (*b"\t;,").into_iter().max_by_key(count_cells).unwrap_or(b',')
 }
 
 /// The columns of a file.

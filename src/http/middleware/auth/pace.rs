@@ -42,7 +42,7 @@ impl TokenLimiter {
             let after_ns = paid_ns.max(now_ns).saturating_add(self.interval_ns);
             (after_ns - now_ns <= self.burst_ns).then_some(after_ns)
         };
-        self.paid_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, after).is_ok()
+        self.paid_ns.try_update(Ordering::Relaxed, Ordering::Relaxed, after).is_ok()
     }
 }
 

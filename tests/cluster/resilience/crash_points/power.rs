@@ -23,7 +23,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Identifies a file or directory as `(inode, generation)`. The generation increases whenever a
 /// directory with that inode is removed.
@@ -160,10 +160,8 @@ fn parse_journal(mut journal: &[u8]) -> (Vec<Change>, HashMap<u64, u32>) {
     let mut changes = Vec::new();
     while !journal.is_empty() {
         let (header, rest) = journal.split_at(HEADER_BYTES);
-        let numbers: Vec<u64> = header
-            .chunks_exact(8)
-            .map(|bytes| u64::from_ne_bytes(bytes.try_into().expect("eight bytes")))
-            .collect();
+        let numbers: Vec<u64> =
+            header.as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect();
         let [kind, inode, parent, other, offset, size, name_bytes, data_bytes] = numbers[..] else {
             unreachable!("a header has {HEADER_FIELDS} fields");
         };
