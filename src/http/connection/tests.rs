@@ -347,7 +347,8 @@ async fn oversized_request_headers_are_rejected_with_431() {
     };
     let max = CLIENT_HEAD_BYTES_MAX as usize;
     assert_eq!(request_status(format!("x: {}\r\n", "x".repeat(max - 1024))).await, "HTTP/1.1 200");
-    assert_eq!(request_status(format!("x: {}\r\n", "x".repeat(max))).await, "HTTP/1.1 431");
+    // hyper accepts a larger head if it fits in the read buffer, whose capacity grows by doubling.
+    assert_eq!(request_status(format!("x: {}\r\n", "x".repeat(2 * max))).await, "HTTP/1.1 431");
     // hyper allows 100 headers and the request already has two, so 98 more is the maximum.
     assert_eq!(request_status("x: x\r\n".repeat(98)).await, "HTTP/1.1 200");
     assert_eq!(request_status("x: x\r\n".repeat(99)).await, "HTTP/1.1 431");
