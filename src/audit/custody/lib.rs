@@ -79,7 +79,7 @@ const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 /// How long to wait after a failure before the leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A signed checkpoint, with the trust policy that applied when it was created.
+/// A signed checkpoint, with a trust policy under which it verifies.
 #[derive(Clone)]
 struct CachedCheckpoint {
     signed: SignedCheckpoint,
@@ -335,7 +335,9 @@ impl Inner {
         };
         let size = signed.checkpoint.size;
         if newest.as_ref().is_none_or(|newest| newest.signed.checkpoint.size <= size) {
+            // A voter may have been replaced since it signed.
             let policy = self.trust_policy(&signed.checkpoint.origin).ok();
+            let policy = policy.filter(|policy| policy.check(&signed).is_ok());
             let signed = signed.clone();
             let made = Instant::now();
             *newest = policy.map(|policy| CachedCheckpoint { signed, policy, made });

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use tallykeep_api_types::Change;
+
 use crate::auditors::{self, AuditRequest, send_audit_request};
-use crate::environment::host::Host;
+use crate::environment::host::{Host, NODES};
 use crate::environment::outside::{FOREVER, Service};
 use crate::environment::witness;
 use crate::environment::world::lock;
@@ -82,6 +84,48 @@ fn violated_by(planted: Planted) -> Option<&'static str> {
 #[test]
 fn audit_entry_still_has_a_valid_receipt_after_its_text_is_erased() {
     assert_eq!(violated_by(Planted::default()), None);
+}
+
+/// Regression test for seed 8270718. The leader and one follower sign a checkpoint, and that follower is replaced while
+/// the leader waits for the third signature. Only one of the current voters has then signed it.
+#[test]
+fn checkpoint_is_signed_again_if_a_voter_was_replaced_during_its_signing() {
+    let scenario = async |cluster: Cluster, delay_ms: u64| {
+        let [leader, leaving, slow] = cluster.roles().await;
+        let node = leader.process().expect("the node is running").node.clone();
+        let joining = Host::new(NODES + 1, cluster.world.clone(), cluster.network.clone());
+        let id = joining.id;
+        joining.enlist();
+        joining.start().await;
+        let add = Change::Add { id, http: Host::http(id), peer: joining.peer(), standby: false };
+        node.change_membership(add).await.expect("the learner is added");
+        sleep(5 * SECOND).await;
+
+        cluster.network.slow_down(slow.id, leader.id, 100);
+        let request_checkpoint = async || {
+            let secret = auditors::last_secret(&cluster.world);
+            assert!(cluster.send(leader, AuditRequest::Checkpoint(Some(secret))).await);
+        };
+        let keep_signing = async {
+            while !node.voters().contains(&id) {
+                assert!(cluster.send(leader, AuditRequest::Log { is_named: true }).await);
+                request_checkpoint().await;
+            }
+        };
+        let replace = async {
+            sleep(Duration::from_millis(delay_ms)).await;
+            let promote = Change::Promote { id, instead_of: Some(leaving.id), force: false };
+            node.change_membership(promote).await.expect("the learner is promoted");
+        };
+        tokio::join!(replace, keep_signing);
+        sleep(SECOND).await;
+        request_checkpoint().await;
+    };
+    // The leader waits for 50 ms, so one of these replacements falls into that wait.
+    for delay_ms in [10, 30, 50] {
+        let violated = violated_in(SEED, Planted::default(), move |it| scenario(it, delay_ms));
+        assert_eq!(violated, None, "after {delay_ms} ms");
+    }
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl Cluster {
     }
 
     /// Waits until all nodes are ready, and returns `[leader, follower, follower]`.
-    async fn roles(&self) -> [&Host; 3] {
+    pub(super) async fn roles(&self) -> [&Host; 3] {
         for host in &*self.hosts {
             wait_for_readiness(host, true).await;
         }
