@@ -5,10 +5,7 @@
 
 use std::slice;
 
-use tallykeep_primitives::limit::Limits;
-use tallykeep_primitives::terms::LimitChanges;
-
-use super::cluster::version::{SINCE_0_4, SINCE_0_5, SINCE_0_6};
+use super::cluster::version::SINCE_0_6;
 use super::command::{
     Batch, Charge, Check, CheckLimits, Command, Operation, Refund, RefundScope, Settlement,
 };
@@ -17,7 +14,8 @@ use super::object::ObjectRef;
 
 /// The properties of an [`Operation`].
 struct Description<'a> {
-    /// The first version of the Raft log's format that may contain the operation.
+    /// The version of the Raft log's format that the operation requires. It is 1 if the previous release has the operation,
+    /// because no older node can be in the cluster.
     version: u8,
     low_disk: LowDisk,
     target: Target<'a>,
@@ -48,17 +46,6 @@ enum Target<'a> {
     Other,
 }
 
-/// Returns the first version that supports all fields that are set in the limits of `policies`.
-fn find_limits_version<'a>(policies: impl IntoIterator<Item = &'a Limits>) -> u8 {
-    let mut limits = policies.into_iter().flat_map(|limits| limits.iter());
-    if limits.any(|limit| limit.overage.is_some()) { SINCE_0_4 } else { 1 }
-}
-
-/// Returns the first version that supports all fields that are set in `changes`.
-fn find_changes_version(changes: &LimitChanges) -> u8 {
-    if changes.values().any(|change| change.overage.is_some()) { SINCE_0_4 } else { 1 }
-}
-
 impl Operation {
     fn describe(&self) -> Description<'_> {
         use LowDisk::{Allow, Ration, Reject};
@@ -75,18 +62,9 @@ impl Operation {
             Self::Log(_) => (1, Reject, Entries(1)),
             Self::Import(import) => (1, Reject, Entries(import.entries.len())),
             Self::SetPolicy(set) if set.author.is_some() => (SINCE_0_6, Ration, Other),
-            Self::SetPolicy(set) => (find_limits_version(&set.limits), Ration, Other),
-            Self::SetDomains(set) => {
-                let limits = set.policies.iter().map(|policy| &policy.limits);
-                (find_limits_version(limits), Ration, Other)
-            }
             Self::SetPlan(set) if set.author.is_some() => (SINCE_0_6, Ration, Other),
-            Self::SetPlan(set) => {
-                (set.limits.as_ref().map_or(1, find_changes_version), Ration, Other)
-            }
-            Self::SetTerms(set) if set.change.remove_caps.is_some() => (SINCE_0_5, Ration, Other),
-            Self::SetTerms(set) => (find_changes_version(&set.change.overrides), Ration, Other),
-            Self::ChangeGrant(_) => (1, Ration, Other),
+            Self::SetPolicy(_) | Self::SetDomains(_) | Self::SetPlan(_) => (1, Ration, Other),
+            Self::SetTerms(_) | Self::ChangeGrant(_) => (1, Ration, Other),
             // An erasure rewrites table files, which could use up the reserve.
             Self::Redact(_) | Self::RedactArchived(..) | Self::Erase => (1, Reject, Other),
             // The nodes retry these automatically.
@@ -100,7 +78,7 @@ impl Operation {
                 Settlement::Commit { .. } | Settlement::Release | Settlement::Extend { .. } => {
                     (1, Allow, Other)
                 }
-                Settlement::Confirm | Settlement::Cancel => (SINCE_0_4, Ration, Other),
+                Settlement::Confirm | Settlement::Cancel => (1, Ration, Other),
             },
             // A leaked token must be replaced at once, and a host with a larger disk needs a join token.
             Self::CreateToken(_) | Self::RevokeToken(_) | Self::ClaimToken(_) => (1, Allow, Other),
@@ -112,18 +90,15 @@ impl Operation {
         Description { version, low_disk, target }
     }
 
-    /// Returns the first version of the Raft log's format that may contain this operation.
+    /// Returns the version of the Raft log's format that this operation requires.
     pub fn min_version(&self) -> u8 {
-        // SINCE_0_4: the API accepts no cap in inline limits, but the log must stay readable whatever is proposed.
         let refunded = match self {
             Self::Refund(Refund { scope: RefundScope::Charged(limits), .. }) => Some(limits),
             _ => None,
         };
         let limits = self.checks().iter().map(|check| &check.limits).chain(refunded);
         let versions = limits.map(|limits| match limits {
-            CheckLimits::Own(limits) => find_limits_version([limits]),
-            CheckLimits::Policy(_) => 1,
-            CheckLimits::OwnWithType(..) => SINCE_0_5,
+            CheckLimits::Own(_) | CheckLimits::Policy(_) | CheckLimits::OwnWithType(..) => 1,
             CheckLimits::OwnUnlessMetered(..) => SINCE_0_6,
         });
         versions.fold(self.describe().version, u8::max)
@@ -144,8 +119,7 @@ impl Operation {
 }
 
 impl Command {
-    /// Returns the first version of the Raft log's format that may contain this kind of command, and the operations in
-    /// it.
+    /// Returns the version of the Raft log's format that this kind of command requires, and the operations in it.
     fn version_and_operations(&self) -> (u8, &[Operation]) {
         match self {
             Self::One(operation) => (1, slice::from_ref(operation)),
@@ -155,11 +129,8 @@ impl Command {
             Self::Seed(seed) if seed.file.policies.iter().any(|it| it.author.is_some()) => {
                 (SINCE_0_6, &[])
             }
-            Self::Seed(seed) => {
-                let limits = seed.file.policies.iter().flat_map(|policy| &policy.limits);
-                (find_limits_version(limits), &[])
-            }
-            Self::OpenSession { .. }
+            Self::Seed(_)
+            | Self::OpenSession { .. }
             | Self::Tick
             | Self::Configure { .. }
             | Self::StartClock { .. } => (1, &[]),
@@ -171,7 +142,7 @@ impl Command {
         self.version_and_operations().1
     }
 
-    /// Returns the first version of the Raft log's format that may contain this command.
+    /// Returns the version of the Raft log's format that this command requires.
     pub fn min_version(&self) -> u8 {
         let (version, operations) = self.version_and_operations();
         operations.iter().map(Operation::min_version).fold(version, u8::max)

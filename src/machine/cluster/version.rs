@@ -62,7 +62,7 @@ pub fn check_state_version(view: &dyn View, max: u8) -> io::Result<()> {
 }
 
 impl Batch {
-    /// Encodes the batch in the oldest version that supports all of its commands.
+    /// Encodes the batch, with the newest version that one of its commands requires.
     pub fn encode(&self) -> Vec<u8> {
         let commands = self.groups.iter().flat_map(|group| group.commands.iter());
         codec::encode_versioned(

@@ -95,7 +95,7 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
     let grouping = grouping.map(Grouping::name);
     let contains = (&filter.contains, filter.ignores_case);
     let query = (location, times, texts, details, contains, grouping);
-    // A query that 0.3 supports keeps its fingerprint, so that its cursors survive an upgrade.
+    // The previous release computes the same fingerprints, so that its cursors survive an upgrade.
     match excluded_details.is_empty() {
         true => opaque::fingerprint(&query),
         false => opaque::fingerprint(&(query, excluded_details)),

@@ -62,7 +62,9 @@ fn raft_logs_of_earlier_releases_replay_to_the_same_outcomes_and_state_hashes() 
                 let bytes = hex::decode(text).unwrap();
                 let batch = Batch::decode(&bytes, VERSION_MAX)
                     .unwrap_or_else(|error| panic!("cannot decode {place}: {error}. {ADVICE}"));
-                assert!(batch.encode() == bytes, "the encoding of {place} has changed. {ADVICE}");
+                // The version in the first byte is lower once no node is too old for the commands.
+                let is_same = batch.encode()[1..] == bytes[1..];
+                assert!(is_same, "the encoding of {place} has changed. {ADVICE}");
                 let (outcomes, checksum) = replica.apply(&batch);
                 assert!(
                     checksums.is_empty() || checksums[number] == checksum,

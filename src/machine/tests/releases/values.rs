@@ -3,6 +3,7 @@
 use std::any::type_name;
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,15 @@ struct Values {
 }
 
 fn encode_command(command: &Command) -> String {
-    hex::encode(codec::encode_versioned(command.min_version(), command))
+    hex::encode(codec::encode_versioned(VERSION_MIN, command))
+}
+
+/// Reads each release's values. The commands get the version of [`encode_command`], because theirs is no part of the layout.
+fn read_values() -> impl Iterator<Item = (PathBuf, Values)> {
+    read_samples::<Values>("values").map(|(path, values)| {
+        let commands = values.commands.iter().map(|it| format!("{VERSION_MIN:02x}{}", &it[2..]));
+        (path, Values { commands: commands.collect(), ..values })
+    })
 }
 
 /// Returns the name of a format's type, and its generated values.
@@ -85,7 +94,7 @@ fn encode_rows() -> Vec<(&'static str, BTreeSet<String>)> {
 
 #[test]
 fn commands_that_a_release_cannot_read_require_a_later_version() {
-    for (path, released) in read_samples::<Values>("values") {
+    for (path, released) in read_values().filter(|(_, it)| it.version_max >= VERSION_SERVED_MIN) {
         for command in generate::<Command>() {
             let is_known = released.commands.contains(&encode_command(&command));
             assert!(
@@ -100,7 +109,7 @@ fn commands_that_a_release_cannot_read_require_a_later_version() {
 fn released_commands_outcomes_and_rows_keep_their_encoding() {
     let commands = ("Command", generate().iter().map(encode_command).collect());
     let current = [vec![commands], encode_rows()].concat();
-    for (path, Values { commands, rows, .. }) in read_samples("values") {
+    for (path, Values { commands, rows, .. }) in read_values() {
         for (released, (name, values)) in [commands].into_iter().chain(rows).zip(&current) {
             if let Some(value) = released.difference(values).next() {
                 panic!("no {name} is encoded as {value} any more, unlike in {path:?}. {ADVICE}");
