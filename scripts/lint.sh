@@ -45,10 +45,13 @@ for file in $(find tools -name '*.py' | grep -vxFf .config/untyped.txt); do
   run mypy "$file" --config-file .config/mypy.ini --cache-dir "$target/mypy" --no-error-summary
 done
 run biome ci --error-on-warnings
+for file in $(find tools ui -name '*.js' -o -name '*.mjs' | grep -vxFf .config/untyped.txt); do
+  [ "$(head -n 1 "$file")" = "// @ts-check" ] || { say "$file must begin with // @ts-check" && code=1; }
+done
 if have npx; then
   run npx --yes --package typescript@7.1.2 tsc --project .config/tsconfig.json
 else
-  not_checked "the types of the web page: install Node 26"
+  not_checked "the types of JavaScript: install Node 26"
 fi
 run shfmt --indent 2 --case-indent --diff "${shell[@]}"
 run shellcheck --rcfile .config/shellcheckrc --external-sources "${shell[@]}"
