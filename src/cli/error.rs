@@ -53,6 +53,10 @@ impl Error {
     pub(super) fn from_client_error(error: &tallykeep_client::Error, context: &str) -> Self {
         match error.kind() {
             ErrorKind::Argument => Self::Setting(error.to_string()),
+            ErrorKind::Request if is_unknown_to_node(error) => Self::Rejected(format!(
+                "{}\nIf a node is older than this command, upgrade the cluster first.",
+                format_error(error)
+            )),
             ErrorKind::Request if !error.is_retryable() => Self::Rejected(format_error(error)),
             // A lack of space applies to the whole cluster, and lasts until an operator acts.
             ErrorKind::Server if error.status() == Some(507) && !error.may_be_applied() => {
@@ -99,6 +103,12 @@ impl From<tallykeep_client::Error> for Error {
         };
         Self::from_client_error(&error, what)
     }
+}
+
+/// Returns true if the node does not know a field or a parameter of the request.
+fn is_unknown_to_node(error: &tallykeep_client::Error) -> bool {
+    let detail = error.detail().unwrap_or_default();
+    detail.starts_with("unknown field") || detail.starts_with("unknown parameter")
 }
 
 /// Formats the error of a request, followed by its error code.

@@ -31,6 +31,8 @@ FREE_REQUESTS = [
     "charge freeloader --type models --limit 1000/1h",
     "reserve freeloader --type models --limit 1000/1h",
 ]
+# The old release's nodes cannot serve these commands.
+NEW_FEATURES = ["grants list --month 2027-01", "redact --user nobody --reason test --yes"]
 # Both releases must print the same output for these commands.
 INSPECTIONS = [
     "policy list",
@@ -71,6 +73,8 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     expired_job = reserve_and_expire(site)
     site.run(OLD, f"backup {site.folder}/old.tar")
     check_before_switch(site, "installed")
+    for line in NEW_FEATURES:
+        assert "upgrade the cluster first" in site.run(NEW, line, codes=(1, 4)).stderr, line
 
     for node in NODES:
         site.set_version_max(node)
