@@ -14,8 +14,8 @@ from checkers.auditlog import Entry
 from checkers.history import CLOSED, Outcome
 from checkers.usage import Customers
 from harness.clients import Clients
-from harness.cluster import NodeLagging
-from net.topology import NODES, STANDBY
+from harness.cluster import READY_TIMEOUT_S, NodeLagging
+from net.topology import NODES, STANDBY, VOTERS
 from tallykeep_testing import Failure
 from tallykeep_testing.run import say
 
@@ -179,7 +179,9 @@ class Rounds:
         for attempt in range(2 * len(NODES)):
             try:
                 await self.cluster.wait_ready()
-                return await self.cluster.wait_caught_up()
+                await self.cluster.wait_caught_up(*VOTERS)
+                # The standby may need a snapshot, which takes a few long round trips for each file.
+                return await self.cluster.wait_caught_up(STANDBY, timeout_s=READY_TIMEOUT_S)
             except NodeLagging as failure:
                 result.fail(f"{failure}; it is {'wiped' if attempt else 'restarted'}")
                 self.cluster.kill(failure.node)
