@@ -353,12 +353,6 @@ impl Settings {
 
     /// Checks the bounds of each setting, and the rules that bounds cannot express. Returns the first error.
     fn validate(&self) -> Result<(), String> {
-        ensure(self.version_max >= VERSION_SERVED_MIN, || {
-            format!(
-                "version_max must be at least {VERSION_SERVED_MIN}: let the cluster switch to that version on the \
-                 previous release, or stop all nodes, remove version_max, and upgrade them together"
-            )
-        })?;
         schema::check_bounds(self)?;
         ensure(self.environment.is_none() || self.wrangler.is_some(), || {
             "environment needs a wrangler file".into()
@@ -636,8 +630,7 @@ mod tests {
             ("http_listen = \"[::1]:7102\"", "[::1]:7102"),
             ("raft = true", "expected an object"),
             ("version_max = '3'", "expected an integer from 0 to 255"),
-            ("version_max = 3", "let the cluster switch"),
-            ("version_max = 200", "version_max must be from"),
+            ("version_max = 3", "version_max must be from"),
             ("raft = { heartbeat_ms = 0 }", "heartbeat_ms"),
             ("raft = { heartbeat_ms = 101 }", "election_min_ms"),
             ("raft = { election_min_ms = 600 }", "election_min_ms"),
