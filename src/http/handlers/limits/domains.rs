@@ -54,7 +54,6 @@ pub(crate) async fn import_policies(
         list_reasons(api.cluster.state(), &stored, &set.policies).map_err(Error::read_failed)?;
     let changes = diff_policies(stored, &set.policies);
     let operation = Operation::SetDomains(set);
-    api.proposer.require_version(operation.min_version()).await?;
     let confirmation_reasons = confirmation::check(reasons, dry_run, confirm)?;
     if !dry_run {
         match api.proposer.execute(None, operation).await?.outcome {
