@@ -193,8 +193,9 @@ impl MemoryBudget {
         entries.set_block_based_table_factory(&tables(32 * 1024));
 
         // For rows that are written once, nearly in the order of their keys. Most of their files move to the last level
-        // without being rewritten, so backups can share them. Small files and a small first level limit what is rewritten
-        // when several logs are written at once.
+        // without being merged, so backups can share them. Small files and a small first level limit what is merged when
+        // several logs are written at once. RocksDB still rewrites each file once, after the next query. That stays enabled,
+        // because it also removes the expired rows that an earlier query kept from being compacted.
         let mut packed = family.clone();
         packed.set_compression_type(DBCompressionType::Zstd);
         packed.set_target_file_size_base(compaction_bytes / 8);

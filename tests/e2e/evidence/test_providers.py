@@ -252,6 +252,9 @@ def test_redaction_says_to_restore_a_cold_segment_and_then_erases_it(provider: P
 def wait_for_large_copy(provider: Provider, node: str) -> str:
     """Logs 3 MB, and returns the key of the largest file that the backups then share."""
     import_user(node, "ann@", megabytes=3)
+    provider.wait_for_backups(2)
+    # The first query or restart after a flush makes RocksDB rewrite the oldest file, once.
+    assert count_entries(node) > 0
     provider.wait_for_backups(5)
     file = max(provider.bucket.objects.filter(Prefix="backups/files/"), key=lambda it: it.size)
     assert file.size > 200_000
