@@ -280,6 +280,8 @@ def measure_build(build, entries, options, record):
         measurement = Measurement(cluster, entries, options, record)
         measurement.measure_logging()
         measurement.measure_point_queries()
+        # The first query makes RocksDB rewrite the new table files, which would slow the scans.
+        cluster.settle()
         measurement.measure_memory()
         # The "before" build skips these measurements unless --logs is given.
         if build == "after" or options.logs:
