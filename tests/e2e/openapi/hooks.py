@@ -35,8 +35,9 @@ BEYOND_SCHEMAS = {
     # These errors depend on the existing plans and their customers.
     "unknown_plan",
     "plan_in_use",
-    # This error depends on the current time, which a schema cannot express.
+    # These errors depend on the current time, which a schema cannot express.
     "clock_differs",
+    "month_unavailable",
     # This error depends on which legal holds are active.
     "legal_hold_exists",
     # A request to join the test cluster always fails, because the cluster has no CA or API tokens.
