@@ -92,7 +92,7 @@ mod tests {
             cluster = "prod"
             id = 1
             data = "/data"
-            version_max = 4
+            version_max = 5
             http_listen = "0.0.0.0:1"
             nodes = [{ id = 1, http = "a:1", peer = "a:2" }]
             wrangler = "../app/bindings.jsonc"

@@ -54,7 +54,7 @@ pub use cluster::settings::*;
 pub use cluster::steady::SteadyMs;
 pub use cluster::token::{NewToken, StoredToken, Token, TokenId, TokenPurpose};
 pub use cluster::version::{
-    SINCE_0_4, SINCE_0_5, SINCE_0_6, VERSION_MAX, VERSION_MIN, VERSION_SERVED_MIN,
+    SINCE_0_4, SINCE_0_5, SINCE_0_6, SINCE_0_7, VERSION_MAX, VERSION_MIN, VERSION_SERVED_MIN,
     check_state_version, check_version,
 };
 pub use command::*;

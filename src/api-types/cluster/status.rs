@@ -12,8 +12,8 @@ use crate::Finding;
     "membership": {"term": 1, "index": 1, "committed": true},
     "nodes": [{"id": 1, "voter": true, "standby": false, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101", "role": "leader",
         "lastLog": 42, "applied": 42, "ready": true, "disk": "ample", "diskHangs": false, "reaches": [],
-        "release": "0.6.0", "versionMax": 1, "starts": 3, "committed": 42, "lagMs": null, "tookOver": false}],
-    "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "release": "0.6.0", "certificates": [],
+        "release": "0.7.0", "versionMax": 1, "starts": 3, "committed": 42, "lagMs": null, "tookOver": false}],
+    "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "release": "0.7.0", "certificates": [],
     "findings": []}))]
 pub struct Cluster {
     /// The cluster's Raft status: leader, term and members.

@@ -25,11 +25,13 @@ pub const SINCE_0_4: u8 = 3;
 pub const SINCE_0_5: u8 = 4;
 /// The version of everything that release 0.6 adds.
 pub const SINCE_0_6: u8 = 5;
+/// The version of everything that release 0.7 adds.
+pub const SINCE_0_7: u8 = 6;
 /// The newest version of the Raft log's format that this build supports.
-pub const VERSION_MAX: u8 = SINCE_0_6;
+pub const VERSION_MAX: u8 = SINCE_0_7;
 /// The version of the previous release. The state machine replays every version, but a node serves no older state, and
 /// ignores peers that do not support this version. So only the state machine has branches for older versions.
-pub const VERSION_SERVED_MIN: u8 = SINCE_0_5;
+pub const VERSION_SERVED_MIN: u8 = SINCE_0_6;
 
 /// Reads the newest format version that the Raft log may use.
 ///

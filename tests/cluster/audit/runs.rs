@@ -124,12 +124,3 @@ async fn day_takes_256_runs_between_live_entries_and_the_error_says_so() {
     }
     assert_eq!(export(api, "type=live").await.len(), 17);
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn earlier_entry_is_rejected_until_the_upgrade_is_finished() {
-    let cluster = TestCluster::start_as(Setup::single("version_max = 4")).await;
-    let at_ms = midnight_ms(1);
-    let results =
-        import(cluster.api(), &[(at_ms + 1, "b".to_owned()), (at_ms, "a".to_owned())]).await;
-    assert!(results[1].to_string().contains("upgrade"), "{results:?}");
-}

@@ -55,20 +55,3 @@ async fn new_cluster_reports_the_credits_of_its_first_month_by_grant() {
         assert!(detail.contains(reason), "{detail}");
     }
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn month_is_refused_if_it_began_before_the_switch_of_a_cluster_with_grants() {
-    let mut cluster = TestCluster::start_as(Setup::single("version_max = 4")).await;
-    let api = &cluster.api().clone();
-    let month = Month::containing(now_ms(api).await);
-    api.put(1, "/admin/policies/api", &policy(0, now_ms(api).await)).await;
-    cluster.command_ok("grants create api acme tokens 30 --grant-id p").await;
-    let path = format!("/grants?month={month}");
-    assert_eq!(api.get(1, &path).await.json()["code"], "not_yet_supported");
-
-    cluster.kill(1);
-    cluster.reconfigure(1, "version_max = 4", "");
-    cluster.start_node(1).await;
-    let detail = api.get(1, &path).await.problem(400, "month_unavailable");
-    assert!(detail.contains("began before the cluster's switch"), "{detail}");
-}

@@ -146,11 +146,11 @@ async fn status_reports_lost_redundancy_when_a_follower_disk_hangs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_shows_the_releases_and_what_the_upgrade_waits_for() {
     let mut cluster =
-        TestCluster::start_as(Setup::with(&format!("version_max = 4\n{NO_RESERVE}"))).await;
+        TestCluster::start_as(Setup::with(&format!("version_max = 5\n{NO_RESERVE}"))).await;
     let api = cluster.api().clone();
     let first = ["--endpoint", api.url(1)];
     let release = env!("CARGO_PKG_VERSION");
-    let pinned = |id| format!("node {id}, which sets version_max = 4");
+    let pinned = |id| format!("node {id}, which sets version_max = 5");
     wait_for_status(&first, 0, &[release, &pinned(1), &pinned(2), &pinned(3), "can lose a node"])
         .await;
 

@@ -16,8 +16,8 @@ const WORKERS: usize = 8;
 /// The number of requests that must be acknowledged between two steps of a test.
 const REQUESTS_PER_STEP: u64 = 500;
 /// This setting makes a node behave like an older build.
-const OLD: &str = "version_max = 4";
-const NEW: &str = "version_max = 5";
+const OLD: &str = "version_max = 5";
+const NEW: &str = "version_max = 6";
 
 /// Waits until every active node reports that the cluster's command version is `version`.
 async fn wait_for_version(cluster: &TestCluster, version: u64) {
@@ -43,42 +43,42 @@ async fn cluster_version_rises_only_after_every_node_is_upgraded() {
     let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
     load.progress(REQUESTS_PER_STEP).await;
     // Upgrade nodes 1 and 2, then roll node 1 back and upgrade it again. The cluster must stay at
-    // version 4, because node 3 is still old.
+    // version 5, because node 3 is still old.
     for (id, from, to) in [(1, OLD, NEW), (2, OLD, NEW), (1, NEW, OLD), (1, OLD, NEW)] {
         restart_as(&mut cluster, id, from, to).await;
         load.progress(REQUESTS_PER_STEP).await;
-        wait_for_version(&cluster, 4).await;
+        wait_for_version(&cluster, 5).await;
     }
-    // The cluster must stay at version 4 while node 3 is down, although all running nodes are
+    // The cluster must stay at version 5 while node 3 is down, although all running nodes are
     // upgraded.
     cluster.kill(3);
     load.progress(REQUESTS_PER_STEP).await;
-    wait_for_version(&cluster, 4).await;
+    wait_for_version(&cluster, 5).await;
     cluster.reconfigure(3, OLD, NEW);
     cluster.restart(3);
     cluster.wait_ready_one(3).await;
-    wait_for_version(&cluster, 5).await;
+    wait_for_version(&cluster, 6).await;
     load.progress(REQUESTS_PER_STEP).await;
     let record = load.stop().await;
     cluster.assert_equal_state().await;
     record.verify(cluster.api(), 1, false).await;
     let report = cluster.report(2).await.expect("a report");
     let nodes = report["nodes"].as_array().expect("nodes");
-    assert!(nodes.iter().all(|node| node["versionMax"] == 5), "{report}");
+    assert!(nodes.iter().all(|node| node["versionMax"] == 6), "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_too_old_for_the_cluster_version_is_rejected() {
     let mut cluster = TestCluster::start_as(Setup { spares: 1, ..Setup::with(NEW) }).await;
-    wait_for_version(&cluster, 5).await;
+    wait_for_version(&cluster, 6).await;
 
-    // An old build refuses to start on data that has already been upgraded to version 5.
+    // An old build refuses to start on data that has already been upgraded to version 6.
     cluster.terminate(3).await;
     cluster.reconfigure(3, NEW, OLD);
     let config = cluster.config(3).to_string_lossy().into_owned();
     let (code, _, stderr) = run(&["serve", "--config", &config]).output().await;
     assert_eq!(code, Some(1), "{stderr}");
-    assert!(stderr.contains("has version 5") && stderr.contains("up to 4"), "{stderr}");
+    assert!(stderr.contains("has version 6") && stderr.contains("up to 5"), "{stderr}");
 
     // With an empty disk, the old build starts, but the leader does not let it join. The other
     // nodes keep serving.
@@ -128,5 +128,5 @@ async fn data_of_an_early_release_is_not_served_at_its_own_version() {
     unpack(&Path::new(RELEASES).join("0.3.0/data1.tar.gz"), cluster.dir());
     cluster.restart(1);
     cluster.wait_ready_one(1).await;
-    assert_eq!(cluster.report(1).await.unwrap()["version"], 4);
+    assert_eq!(cluster.report(1).await.unwrap()["version"], 5);
 }

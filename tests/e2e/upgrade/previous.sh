@@ -3,8 +3,8 @@
 # Builds the previous minor release with its clients, and the earliest release whose data must open, from the repository's
 # history, once. scripts/suite.sh sources this file. TALLYKEEP_OLD_BIN and TALLYKEEP_EARLIEST_BIN replace the programs.
 
-# Releases 0.5.0 and 0.3.0.
-previous_commit=d48e00f0
+# Releases 0.6.0 and 0.3.0.
+previous_commit=a3a006db
 earliest_commit=fdd95f04
 
 extract_release() {

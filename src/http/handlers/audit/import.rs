@@ -8,8 +8,8 @@ use std::io;
 use tallykeep_api_types::{ImportBatch, ImportResult, ImportResults, parse_strict};
 use tallykeep_machine::audit::dry_run::{self, DryRunCursor};
 use tallykeep_machine::{
-    Import, ImportStatus, ImportedEntry, Namespace, Operation, Outcome, Rejection, Row, SINCE_0_6,
-    Table, View, daily_shard,
+    Import, ImportStatus, ImportedEntry, Namespace, Operation, Outcome, Rejection, Row, Table,
+    View, daily_shard,
 };
 use tallykeep_primitives::bounds::IMPORT_CURSOR_CHARS_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -60,14 +60,7 @@ pub(crate) async fn import_entries(
         }
         _ => (propose_import(&api, import).await?, None),
     };
-    let has_runs = api.cluster.progress().borrow().version >= SINCE_0_6;
-    let mut results = placed.into_iter().map(|status| match status {
-        ImportStatus::Rejected(Rejection::ImportOrder) if !has_runs => {
-            let message = "the entry's day has later entries, which allows no import until the cluster's upgrade to 0.6 is finished";
-            ImportResult::Failed(error::to_item_problem(&Error::new(Code::ImportOrder, message)))
-        }
-        status => to_import_result(status),
-    });
+    let mut results = placed.into_iter().map(to_import_result);
     let in_place = |item: Result<()>| match item {
         Ok(()) => results.next().expect("an outcome for each entry"),
         Err(mistake) => ImportResult::Failed(error::to_item_problem(&mistake)),

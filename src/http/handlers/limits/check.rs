@@ -14,7 +14,7 @@ use tallykeep_api_types as api;
 use tallykeep_api_types::SuccessResponse;
 use tallykeep_machine::{
     Charge, Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome,
-    Refund, RefundScope, Rejection, Reset, SINCE_0_6,
+    Refund, RefundScope, Rejection, Reset,
 };
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::TIME_MS_MAX;
@@ -248,7 +248,7 @@ pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check
         (Some(limits), _) if limits.iter().any(|limit| limit.metered) => {
             return Err(Error::invalid_field("config: only a policy's limit can be metered"));
         }
-        (Some(limits), Some(type_)) if is_strict && scope.version >= SINCE_0_6 => {
+        (Some(limits), Some(type_)) if is_strict => {
             CheckLimits::OwnUnlessMetered(limits, type_.into())
         }
         (Some(limits), Some(type_)) if object.find_type(&identifier) != Some(&type_) => {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use tallykeep_api_types::{MonthGrant, MonthGrants};
-use tallykeep_machine::{SINCE_0_6, View};
+use tallykeep_machine::View;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::month::Month;
 use tallykeep_primitives::spreadsheet::Cell;
@@ -27,7 +27,6 @@ pub(super) struct MonthReader {
 
 impl MonthReader {
     pub(super) async fn open(api: ClientApi, filter: AccountFilter, month: Month) -> Result<Self> {
-        api.proposer.require_version(SINCE_0_6).await?;
         let cluster = &api.cluster;
         let status =
             cluster.read(|view| months::find_status(view, month, cluster.now_ms())).await?;

@@ -17,7 +17,7 @@ use tallykeep_machine::limits::billing::TypeTotals;
 use tallykeep_machine::limits::plan::{self, PlanRecord};
 use tallykeep_machine::limits::policy::{self, PolicyRecord, StoredPolicy};
 use tallykeep_machine::limits::terms;
-use tallykeep_machine::{Operation, Outcome, Rejection, SINCE_0_6, SetPlan, SetPolicy, View};
+use tallykeep_machine::{Operation, Outcome, Rejection, SetPlan, SetPolicy, View};
 use tallykeep_primitives::descriptor;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::limit::Limits;
@@ -62,9 +62,8 @@ impl<'a> PolicyTarget<'a> {
     }
 
     /// Attributes the changes of the policy to the request's token.
-    fn with_author(self, api: &Api, restrictions: &Restrictions) -> Self {
-        let is_supported = api.cluster.progress().borrow().version >= SINCE_0_6;
-        Self { author: restrictions.token_name().filter(|_| is_supported), ..self }
+    fn with_author(self, restrictions: &Restrictions) -> Self {
+        Self { author: restrictions.token_name(), ..self }
     }
 
     fn find(&self, view: &dyn View) -> io::Result<Option<PolicyRecord>> {
@@ -167,7 +166,7 @@ pub(crate) async fn put(
 ) -> HttpResult {
     let policy: NewPolicy = body.parse_strict()?;
     let target =
-        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&api, &restrictions);
+        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&restrictions);
     set_audit_details(json!(&policy));
     let revision = expected_revision(&headers)?;
     descriptor::check_type(&target.type_)
@@ -185,7 +184,6 @@ pub(crate) async fn put(
     };
     let (from_zero, reasons) = api.cluster.read(read).await?;
     let operation = target.build_operation(revision, Some(policy.limits), false);
-    api.proposer.require_version(operation.min_version()).await?;
     let confirmation_reasons = confirmation::check(reasons, query.dry_run, query.confirm)?;
     if !query.dry_run {
         set_policy(&api, target, operation).await?;
@@ -203,7 +201,7 @@ pub(crate) async fn delete(
     headers: HeaderMap,
 ) -> HttpResult {
     let target =
-        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&api, &restrictions);
+        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&restrictions);
     let revision = expected_revision(&headers)?;
     let operation = target.build_operation(revision, None, query.confirm);
     let existed = set_policy(&api, target, operation).await?;
@@ -242,7 +240,7 @@ pub(crate) async fn put_plan(
     let plan: NewPlan = body.parse_strict()?;
     set_audit_details(json!(&plan));
     let target =
-        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&api, &restrictions);
+        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&restrictions);
     let name = parse_segment(&uri, 2, "plan")?;
     let read = |view: &dyn View, record| {
         let policy = target.to_stored(record);
@@ -258,7 +256,6 @@ pub(crate) async fn put_plan(
         }
     }
     let operation = target.build_plan_operation(&name, Some(plan.limits));
-    api.proposer.require_version(operation.min_version()).await?;
     let confirmation_reasons = confirmation::check(reasons, query.dry_run, query.confirm)?;
     if !query.dry_run {
         set_plan(&api, target, &name, operation).await?;
@@ -274,7 +271,7 @@ pub(crate) async fn delete_plan(
     query: BindingParameters,
 ) -> HttpResult {
     let target =
-        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&api, &restrictions);
+        PolicyTarget::parse(&api, &uri, query.binding.as_deref())?.with_author(&restrictions);
     let name = parse_segment(&uri, 2, "plan")?;
     // A missing policy is a 404, as in the other routes.
     target.read(&api, |_, _| Ok(())).await?;
