@@ -33,7 +33,7 @@ use crate::handlers::cluster::{
     backup, clock, inspect, join, metrics, settings, status, tail, tokens,
 };
 use crate::handlers::limits::envoy;
-use crate::handlers::limits::{check, grants, holds, reserve, terms, usage};
+use crate::handlers::limits::{cancel, check, grants, holds, reserve, terms, usage};
 use crate::handlers::limits::{denials, domains, limiters, policies};
 use crate::handlers::{batch, ui};
 use crate::middleware::request::ResponseFuture;
@@ -103,6 +103,12 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("check", "Count a request against a limit", operations::describe_check),
         post("/check/batch", CHECK, batch::check_batch).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
             .openapi_doc("checkBatch", "Count several requests, in order", operations::describe_check_batch),
+        post("/check/cancel", CHECK, cancel::cancel_check).with_object_paths(RateLimiter).accept_any_query().accept_idempotency_key()
+            .openapi_doc("cancelCheck", "Undo the bill of a check that got no response",
+                |it| operations::describe_cancellation(it).request_body::<api::Check>()),
+        post("/check/batch/cancel", CHECK, cancel::cancel_batch).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
+            .openapi_doc("cancelCheckBatch", "Undo the bills of several checks that got no response",
+                |it| operations::describe_cancellation(it).request_body::<api::CheckBatch<'_>>()),
         post("/charge", CHECK, check::charge).with_object_paths(RateLimiter).accept_idempotency_key()
             .openapi_doc("charge", "Count a request, even beyond its limit",
                 |it| it.strict_request_body::<api::Charge>().response_body::<api::Decision>()),

@@ -108,6 +108,21 @@ pub enum Command {
         /// The cluster's incarnation. If it is new, the skipped time was lost in a restore.
         incarnation: Option<u128>,
     },
+    /// Cancels checks of an earlier or a delayed [`Self::Several`]. Valid only in a session.
+    Cancel(Box<Cancellation>),
+}
+
+/// A request to undo checks (`POST /check/cancel` and `POST /check/batch/cancel`).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cancellation {
+    /// The key of the checks' command.
+    pub key: IdempotencyKey,
+    /// All operations of that command.
+    pub operations: Vec<Operation>,
+    /// The indexes of the operations to cancel.
+    pub positions: Vec<u32>,
+    /// The name of the request's token, if clients need tokens.
+    pub author: Option<String>,
 }
 
 /// An operation that a client or an operator requests.
@@ -232,8 +247,11 @@ impl Check {
         match &self.limits {
             CheckLimits::Policy(type_)
             | CheckLimits::OwnWithType(_, type_)
-            | CheckLimits::OwnUnlessMetered(_, type_) => Some(type_),
-            CheckLimits::Own(_) => self.object.find_type(&self.identifier),
+            | CheckLimits::OwnUnlessMetered(_, type_)
+            | CheckLimits::Strict(_, Some(type_)) => Some(type_),
+            CheckLimits::Own(_) | CheckLimits::Strict(_, None) => {
+                self.object.find_type(&self.identifier)
+            }
         }
     }
 }
@@ -300,6 +318,9 @@ pub enum CheckLimits {
     OwnWithType(Limits, String),
     /// Like [`Self::OwnWithType`], but the request is rejected if the type's policy has a metered limit, which would not bill it.
     OwnUnlessMetered(Limits, String),
+    /// Like [`Self::OwnUnlessMetered`], or without a type like [`Self::Own`], but a limit never takes over the count of another
+    /// window.
+    Strict(Limits, Option<String>),
 }
 
 impl CheckLimits {
@@ -308,7 +329,8 @@ impl CheckLimits {
         match self {
             Self::Own(limits)
             | Self::OwnWithType(limits, _)
-            | Self::OwnUnlessMetered(limits, _) => Some(limits),
+            | Self::OwnUnlessMetered(limits, _)
+            | Self::Strict(limits, _) => Some(limits),
             Self::Policy(_) => None,
         }
     }
@@ -521,7 +543,8 @@ pub struct Refund {
 /// The counts that a [`Refund`] lowers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefundScope {
-    /// All unmetered counts of the identifier. If a type is given, its policy defines the valid limit names.
+    /// All unmetered counts of the identifier. If a type is given, its policy defines the valid limit names, and the refund is
+    /// rejected if [`Self::Billed`] would lower a bill.
     All(Option<String>),
     /// Only the unmetered counts that a charge under these limits would increase.
     Charged(CheckLimits),

@@ -5,7 +5,7 @@
 
 use std::slice;
 
-use super::cluster::version::SINCE_0_6;
+use super::cluster::version::{SINCE_0_6, SINCE_0_7};
 use super::command::{
     Batch, Charge, Check, CheckLimits, Command, Operation, Refund, RefundScope, Settlement,
 };
@@ -61,8 +61,6 @@ impl Operation {
             Self::Refund(refund) => (1, Ration, Cell(&refund.object, &refund.identifier)),
             Self::Log(_) => (1, Reject, Entries(1)),
             Self::Import(import) => (1, Reject, Entries(import.entries.len())),
-            Self::SetPolicy(set) if set.author.is_some() => (SINCE_0_6, Ration, Other),
-            Self::SetPlan(set) if set.author.is_some() => (SINCE_0_6, Ration, Other),
             Self::SetPolicy(_) | Self::SetDomains(_) | Self::SetPlan(_) => (1, Ration, Other),
             Self::SetTerms(_) | Self::ChangeGrant(_) => (1, Ration, Other),
             // An erasure rewrites table files, which could use up the reserve.
@@ -98,8 +96,11 @@ impl Operation {
         };
         let limits = self.checks().iter().map(|check| &check.limits).chain(refunded);
         let versions = limits.map(|limits| match limits {
-            CheckLimits::Own(_) | CheckLimits::Policy(_) | CheckLimits::OwnWithType(..) => 1,
-            CheckLimits::OwnUnlessMetered(..) => SINCE_0_6,
+            CheckLimits::Own(_)
+            | CheckLimits::Policy(_)
+            | CheckLimits::OwnWithType(..)
+            | CheckLimits::OwnUnlessMetered(..) => 1,
+            CheckLimits::Strict(..) => SINCE_0_7,
         });
         versions.fold(self.describe().version, u8::max)
     }
@@ -126,9 +127,11 @@ impl Command {
             Self::Several { operations, .. } => (1, operations),
             // A node that does not support the new version must stop here.
             Self::Raise { version } => (*version, &[]),
+            // A new cluster must log its first metered policies.
             Self::Seed(seed) if seed.file.policies.iter().any(|it| it.author.is_some()) => {
                 (SINCE_0_6, &[])
             }
+            Self::Cancel(cancellation) => (SINCE_0_7, &cancellation.operations),
             Self::Seed(_)
             | Self::OpenSession { .. }
             | Self::Tick

@@ -77,6 +77,9 @@ pub const RESTORES_MAX: usize = 16;
 pub const KEY_RETENTION_MS_DEFAULT: u64 = 24 * 60 * 60 * 1000;
 /// The default maximum number of outcomes stored for idempotency keys: about 150 bytes of disk each.
 pub const KEY_OUTCOMES_MAX_DEFAULT: u64 = 20_000_000;
+/// Maximum lifetime of an idempotency key whose checks can be cancelled, in ms. A cancellation lowers a bill without the scope
+/// `billing`, so it must not reach far back.
+pub const CANCELLABLE_MS_MAX: u64 = 10 * 60 * 1000;
 /// Maximum number of policies across all bindings.
 pub const POLICIES_MAX: u64 = 1000;
 /// Maximum number of plans of one policy.

@@ -76,7 +76,7 @@ use cluster::idempotency::{IdempotencyStore, KeyTotals};
 use cluster::quota::StorageUse;
 use cluster::session::{GroupStatus, Sessions};
 use cluster::token::TokenTotals;
-use cluster::{clock, settings, token, version};
+use cluster::{cancellation, clock, settings, token, version};
 use error::{ApplyResult, into_outcome};
 use limits::limiter::CountMode;
 use limits::reservation::Reservations;
@@ -489,6 +489,7 @@ fn apply_session_group(
             }
             Ok(Outcome::Several(results))
         }
+        Command::Cancel(cancelled) => cancellation::cancel(tx, idempotency, cancelled),
         Command::Seed(seed) => settings::apply_seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
         Command::OpenSession { .. }
@@ -532,7 +533,9 @@ fn apply_system_command(
             clock::set(tx, to_ms)
         }
         Command::Raise { version } => version::raise(tx, *version),
-        Command::One(_) | Command::Several { .. } => Err(Rejection::Misplaced.into()),
+        Command::One(_) | Command::Several { .. } | Command::Cancel(_) => {
+            Err(Rejection::Misplaced.into())
+        }
     }
 }
 

@@ -162,6 +162,13 @@ pub enum Outcome {
         /// The reservation's id.
         id: [u8; 16],
     },
+    /// A check is cancelled. This is the outcome of the cancellation, and of the check if it arrives afterwards.
+    Cancelled {
+        /// Whether the idempotency key had a decision for the check.
+        was_found: bool,
+        /// The cost that remains billed; see [`Returned::unrefunded`].
+        unrefunded: u64,
+    },
 }
 
 impl Outcome {
@@ -451,6 +458,10 @@ pub enum Rejection {
     AmbiguousRefund,
     /// A request brings its own limits, and its type's policy has a metered limit.
     MeteredPolicy,
+    /// The idempotency key of a cancellation lives too long, or may have expired before its time to live.
+    NotCancellable,
+    /// A refund would lower a bill, and its token may not do that.
+    RefundBilled,
 }
 
 /// What depends on one or more policies. Their removal must be confirmed unless all counts are 0.

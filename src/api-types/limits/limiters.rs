@@ -33,8 +33,8 @@ pub struct Check {
     /// name. A check with cost 0 counts nothing, and only returns the limiter's state.
     #[serde(default, with = "NotNull::<Cost>")]
     pub cost: Option<Cost>,
-    /// Rejects the check if it has a `config`, and the policy of its `type` is metered. Other requests imply this, as does a
-    /// `cost` above 0.
+    /// With a `config`: gives each window a count of its own, and rejects the check if the policy of its `type` is metered.
+    /// Other requests imply this, as does a `cost` above 0.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub strict: bool,
 }
@@ -249,6 +249,25 @@ impl CheckResult {
             Self::Decided { status, .. } | Self::Failed(Problem { status, .. }) => *status,
         }
     }
+}
+
+/// The result of cancelling one check, or an atomic batch.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+#[schemars(example = json!({"status": 200, "found": true}))]
+pub enum CancelResult {
+    /// The check is cancelled.
+    Cancelled {
+        /// Always 200.
+        status: u16,
+        /// Whether the key had a decision for the check. If not, the check has billed nothing, or its key has expired.
+        found: bool,
+        /// The cost that remains billed, because the refund reached a bound on grants or credits.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        unrefunded: Option<u64>,
+    },
+    /// Why the check was not cancelled.
+    Failed(Problem),
 }
 
 /// The result of several checks that are counted atomically: all or none.

@@ -195,6 +195,7 @@ pub(crate) fn from_outcome(outcome: &Outcome) -> Error {
     match outcome {
         Outcome::Rejected(rejection) => from_rejection(*rejection),
         Outcome::ReservationExpired { .. } => Code::ReservationExpired.into(),
+        Outcome::Cancelled { .. } => Code::CheckCancelled.into(),
         _ => Error::internal(format!("unexpected outcome {outcome:?}")),
     }
 }
@@ -264,6 +265,12 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
             Error::internal("a command was proposed in the wrong kind of group")
         }
         Rejection::MeteredPolicy => Code::MeteredPolicy.into(),
+        Rejection::NotCancellable => Code::NotCancellable.into(),
+        Rejection::RefundBilled => Error::new(
+            Code::ScopeMissing,
+            "this refund would lower a bill, which requires a token with the scope billing; nothing was changed. To refund \
+             only rate limits, name them in the amount, as in {\"minute\":1}",
+        ),
         Rejection::NoPolicy => Code::NoPolicy.into(),
         Rejection::ObjectFull => Code::ObjectFull.into(),
         Rejection::ObjectsFull => Code::ObjectsFull.into(),

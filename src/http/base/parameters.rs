@@ -57,6 +57,13 @@ parameters! {
     /// The parameters of a route that has none.
     struct NoParameters {}
 
+    /// The parameters of `POST /check/batch/cancel`.
+    struct CancelParameters {
+        /// The indexes of the checks to cancel, such as `0,3`; all by default. Not allowed for an atomic batch.
+        #[schemars(regex(pattern = r"^[0-9]{1,3}(,[0-9]{1,3})*$"))]
+        items: Option<String>,
+    }
+
     /// The parameters of an export, except for the filters on the [`Field`]s.
     struct ExportOptions {
         /// The default is `json`.

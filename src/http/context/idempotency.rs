@@ -28,6 +28,8 @@ use crate::routing::target::Target;
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// `Idempotency-Replayed: true`: the request was applied earlier, and the response is its stored result.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
+/// The end of a cancellation's path. The rest is the path of its checks, whose key it shares.
+const CANCEL_SUFFIX: &str = "/cancel";
 
 /// The `Idempotency-Key` of a request, if it has one and its route supports it.
 pub(crate) struct KeyHeader(Option<Box<KeyedRequest>>);
@@ -73,7 +75,7 @@ impl FromRequestParts<Arc<Api>> for KeyHeader {
             return Err(Problem(invalid_key("must appear only once")));
         }
         let key = parse_key_header(value.as_bytes())?;
-        let target = parts.uri.path_and_query().map_or("", |target| target.as_str()).to_owned();
+        let target = find_keyed_target(parts);
         let ClientBudget { client, .. } = ClientBudget::from_request_parts(parts, api).await?;
         let owner = api.guard.needs_tokens().then_some(client);
         let mut client = client.to_bytes();
@@ -82,6 +84,21 @@ impl FromRequestParts<Arc<Api>> for KeyHeader {
             client = client.map(|byte| !byte);
         }
         Ok(Self(Some(Box::new(KeyedRequest { key, owner, client, target }))))
+    }
+}
+
+/// Returns the path and the query of the request that a key belongs to. For a cancellation, they are those of its checks.
+fn find_keyed_target(parts: &Parts) -> String {
+    let Some(path) = parts.uri.path().strip_suffix(CANCEL_SUFFIX) else {
+        return parts.uri.path_and_query().map_or("", |target| target.as_str()).to_owned();
+    };
+    let pairs = parts.uri.query().into_iter().flat_map(|query| query.split('&'));
+    let pairs = Vec::from_iter(pairs.filter(|pair| !pair.starts_with("items=")));
+    // The removal of `binding` leaves a question mark behind.
+    let had_binding = parts.extensions.get().is_some_and(Target::has_binding_param);
+    match pairs.is_empty() && !had_binding {
+        true => path.to_owned(),
+        false => format!("{path}?{}", pairs.join("&")),
     }
 }
 
@@ -100,7 +117,7 @@ impl KeyHeader {
             Scope::Root(namespace, endpoint) => {
                 id.update([0]);
                 id.update(namespace.0);
-                hash_part(&mut id, endpoint.as_bytes());
+                hash_part(&mut id, endpoint.trim_end_matches(CANCEL_SUFFIX).as_bytes());
             }
             Scope::Object(object) => {
                 id.update([1]);

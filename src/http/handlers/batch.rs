@@ -37,9 +37,13 @@ use crate::context::idempotency::KeyHeader;
 use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::middleware::tail;
 
-/// `POST /check/batch`: decides several checks, independently or atomically.
-pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
-    let WriteRequest { scope, key, body } = request;
+/// The checks in the body of `/check/batch`.
+pub(super) enum BatchChecks {
+    Each(Vec<Result<Check>>),
+    Atomic(CheckAll),
+}
+
+pub(super) fn parse_checks(scope: &ObjectScope, body: Payload) -> Result<BatchChecks> {
     let is_atomic = Cell::new(false);
     let items = body.parse_items(
         |text| {
@@ -50,14 +54,25 @@ pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> 
         |item| {
             let mut check = check::parse_check(item)?;
             check.strict |= is_atomic.get();
-            check::build_check(&scope, check)
+            check::build_check(scope, check)
         },
     )?;
-    if is_atomic.into_inner() {
-        let checks = reserve::collect_checks(items.into_iter())?;
-        let all = CheckAll { checks, reserve: None };
-        return Ok(reserve::check_atomically(&api, key, all, false).await);
+    if !is_atomic.get() {
+        return Ok(BatchChecks::Each(items));
     }
+    let checks = reserve::collect_checks(items.into_iter())?;
+    Ok(BatchChecks::Atomic(CheckAll { checks, reserve: None }))
+}
+
+/// `POST /check/batch`: decides several checks, independently or atomically.
+pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
+    let WriteRequest { scope, key, body } = request;
+    let items = match parse_checks(&scope, body)? {
+        BatchChecks::Each(items) => items,
+        BatchChecks::Atomic(all) => {
+            return Ok(reserve::check_atomically(&api, key, all, false).await);
+        }
+    };
     let mut subjects = api.tail.capture_subjects(items.iter().map(|item| item.as_ref().ok()));
     let response = check_each(&api, key, items).await.map(|(results, policies)| {
         for (subject, result) in subjects.iter_mut().zip(&results) {

@@ -22,7 +22,7 @@ pub(crate) fn describe_check(operation: Operation<'_>) -> Operation<'_> {
          its `Idempotency-Key`. With `Prefer: return=minimal`, the response omits `reason`, `held`, skipped limits and a list \
          of one enforced limit, so that a proxy can pass it on to end users.";
     add_decision_responses::<api::Decision>(
-        operation.description(note).request_body::<api::Check>(),
+        operation.description(note).request_body::<api::Check>().error_statuses(&[409]),
     )
 }
 
@@ -34,8 +34,15 @@ pub(crate) fn describe_check_batch(operation: Operation<'_>) -> Operation<'_> {
         )
         .request_body::<api::CheckBatch<'_>>()
         .response_body::<api::CheckResults>()
+        .error_statuses(&[409])
         .response_for_status::<api::AtomicDecision>(429)
         .response_header(429, "Retry-After", "Seconds to wait, if that can help.", "integer")
+}
+
+pub(crate) fn describe_cancellation(operation: Operation<'_>) -> Operation<'_> {
+    let note = "Repeat the check's exact body, its token, and its `Idempotency-Key`, whose `ttl` must be at most 600 seconds. \
+        What the check has billed is refunded. If it arrives later, it gets a 409 `check_cancelled`.";
+    operation.description(note).response_body::<api::Results<api::CancelResult>>()
 }
 
 pub(crate) fn describe_reserve(operation: Operation<'_>) -> Operation<'_> {

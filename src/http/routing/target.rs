@@ -134,6 +134,11 @@ impl Target {
         }
     }
 
+    /// Returns true if the query string selects the binding.
+    pub(crate) fn has_binding_param(&self) -> bool {
+        self.chosen.is_some()
+    }
+
     /// Returns the route that handles the request, if any.
     pub(crate) fn route(&self) -> Option<&'static Route> {
         self.route

@@ -58,6 +58,42 @@ pub struct KeyRecord {
     pub outcomes: BTreeMap<u32, Outcome>,
 }
 
+impl KeyRecord {
+    /// Reads the record of `key`, or returns one without outcomes if the key is new or has expired.
+    pub(super) fn load_or_create(
+        tx: &Transaction,
+        key: &IdempotencyKey,
+        operations: &[Operation],
+    ) -> ApplyResult<Self> {
+        let IdempotencyKey { id, client, fingerprint, ttl_ms } = key;
+        let steady_ms = tx.steady_ms();
+        let stored: Option<Self> = read(&tx.rows, Table::Key, id)?;
+        let known = stored.filter(|record| steady_ms < record.expires_ms);
+        let count = u32::try_from(operations.len()).unwrap_or(u32::MAX);
+        let record = known.unwrap_or_else(|| {
+            // A key ends no later than the rows of its reservations, so that a retry never returns a removed one.
+            let reserved = operations.iter().filter_map(as_reservation);
+            let kept_ms = reserved.map(|it| it.ttl_ms.saturating_add(RESERVATION_KEPT_MS));
+            let retention_ms = tx.settings.idempotency.retention_ms;
+            let retention_ms = kept_ms.chain(*ttl_ms).fold(retention_ms, u64::min).max(1);
+            let expires_ms = steady_ms.saturating_add(retention_ms);
+            Self {
+                fingerprint: *fingerprint,
+                client: *client,
+                expires_ms,
+                removed_ms: KeyUsage::round_expiry(steady_ms, expires_ms),
+                operations: count,
+                outcomes: BTreeMap::new(),
+            }
+        });
+        // The operation count can differ if a later build parses the same request differently.
+        if record.fingerprint != *fingerprint || record.operations != count {
+            return Err(Rejection::KeyReused.into());
+        }
+        Ok(record)
+    }
+}
+
 /// The stored totals of all idempotency keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyTotals {
@@ -181,47 +217,9 @@ impl IdempotencyStore {
         key: &IdempotencyKey,
         operations: &[Operation],
     ) -> ApplyResult<Outcome> {
-        let IdempotencyKey { id, client, fingerprint, ttl_ms } = key;
-        let steady_ms = tx.steady_ms();
-        let settings = tx.settings.idempotency;
-        let stored: Option<KeyRecord> = read(&tx.rows, Table::Key, id)?;
-        let known = stored.filter(|record| steady_ms < record.expires_ms);
-        let count = u32::try_from(operations.len()).unwrap_or(u32::MAX);
-        let mut record = known.unwrap_or_else(|| {
-            // A key ends no later than the rows of its reservations, so that a retry never returns a removed one.
-            let reserved = operations.iter().filter_map(as_reservation);
-            let kept_ms = reserved.map(|it| it.ttl_ms.saturating_add(RESERVATION_KEPT_MS));
-            let retention_ms = kept_ms.chain(*ttl_ms).fold(settings.retention_ms, u64::min).max(1);
-            let expires_ms = steady_ms.saturating_add(retention_ms);
-            KeyRecord {
-                fingerprint: *fingerprint,
-                client: *client,
-                expires_ms,
-                removed_ms: KeyUsage::round_expiry(steady_ms, expires_ms),
-                operations: count,
-                outcomes: BTreeMap::new(),
-            }
-        });
-        // The operation count can differ if a later build parses the same request differently.
-        if record.fingerprint != *fingerprint || record.operations != count {
-            return Err(Rejection::KeyReused.into());
-        }
-        let before = record.outcomes.len();
-        let remaining = (operations.len() - before) as u64;
-        let PendingKeys { used, ids } = match self.added.entry(record.client) {
-            Entry::Occupied(added) => added.into_mut(),
-            Entry::Vacant(slot) => {
-                let used = KeyUsage::load(&tx.rows, &record.client)?;
-                slot.insert(PendingKeys { used, ids: BTreeMap::new() })
-            }
-        };
-        let own = used.count_at(steady_ms);
-        let others = self.totals.used.count_at(steady_ms).saturating_sub(own);
-        if remaining > 0
-            && own.saturating_add(remaining) > bounds::share(settings.responses_max, others)
-        {
-            return Err(Rejection::KeysFull.into());
-        }
+        let mut record = KeyRecord::load_or_create(tx, key, operations)?;
+        let stored_count = record.outcomes.len();
+        self.check_capacity(tx, &record, operations.len() - stored_count)?;
         let mut results = Vec::with_capacity(operations.len());
         for (position, operation) in (0..).zip(operations) {
             if let Some(outcome) = record.outcomes.get(&position) {
@@ -238,14 +236,52 @@ impl IdempotencyStore {
             }
             results.push(OperationResult { outcome, replayed: false });
         }
-        let kept = (record.outcomes.len() - before) as u64;
-        if kept > 0 {
-            ids.entry(record.removed_ms).or_default().extend((before == 0).then_some(*id));
-            tx.rows.write(Table::Key, id.to_vec(), &record);
-            used.add(steady_ms, record.removed_ms, kept);
-            self.totals.used.add(steady_ms, record.removed_ms, kept);
+        if record.outcomes.len() > stored_count {
+            self.write_record(tx, &key.id, &record, stored_count);
         }
         Ok(Outcome::Several(results))
+    }
+
+    /// Rejects `new_count` more outcomes for `record` if they exceed its client's share.
+    pub(super) fn check_capacity(
+        &mut self,
+        tx: &Transaction,
+        record: &KeyRecord,
+        new_count: usize,
+    ) -> ApplyResult<()> {
+        let PendingKeys { used, .. } = match self.added.entry(record.client) {
+            Entry::Occupied(added) => added.into_mut(),
+            Entry::Vacant(slot) => {
+                let used = KeyUsage::load(&tx.rows, &record.client)?;
+                slot.insert(PendingKeys { used, ids: BTreeMap::new() })
+            }
+        };
+        let own = used.count_at(tx.steady_ms());
+        let others = self.totals.used.count_at(tx.steady_ms()).saturating_sub(own);
+        let share = bounds::share(tx.settings.idempotency.responses_max, others);
+        if new_count > 0 && own.saturating_add(new_count as u64) > share {
+            return Err(Rejection::KeysFull.into());
+        }
+        Ok(())
+    }
+
+    /// Stores a record that had `stored_count` outcomes when [`Self::check_capacity`] accepted it.
+    pub(super) fn write_record(
+        &mut self,
+        tx: &mut Transaction,
+        id: &[u8; 16],
+        record: &KeyRecord,
+        stored_count: usize,
+    ) {
+        tx.rows.write(Table::Key, id.to_vec(), record);
+        let new_count = (record.outcomes.len() - stored_count) as u64;
+        if new_count > 0 {
+            let pending = self.added.get_mut(&record.client).expect("the capacity was checked");
+            let ids = pending.ids.entry(record.removed_ms).or_default();
+            ids.extend((stored_count == 0).then_some(*id));
+            pending.used.add(tx.steady_ms(), record.removed_ms, new_count);
+            self.totals.used.add(tx.steady_ms(), record.removed_ms, new_count);
+        }
     }
 
     /// Schedules the removal of the keys that were stored since the last call, and writes the updated totals.

@@ -1,5 +1,6 @@
 //! State that belongs to the whole cluster: its clock, settings, quotas, tokens, sessions and idempotency keys.
 
+pub(crate) mod cancellation;
 pub(crate) mod clock;
 pub mod idempotency;
 pub mod quota;

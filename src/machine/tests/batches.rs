@@ -635,6 +635,7 @@ fn check() -> impl Strategy<Value = Check> {
         1 => limits().prop_map(CheckLimits::Own),
         1 => (limits(), 0..2u8).prop_map(|(limits, type_)| CheckLimits::OwnWithType(limits, name(type_))),
         1 => (limits(), 0..2u8).prop_map(|(limits, type_)| CheckLimits::OwnUnlessMetered(limits, name(type_))),
+        1 => (limits(), prop::option::of(0..2u8)).prop_map(|(limits, type_)| CheckLimits::Strict(limits, type_.map(name))),
         1 => (0..2u8).prop_map(|type_| CheckLimits::Policy(name(type_))),
     ];
     let number = || prop_oneof![8 => Just(1), 1 => Just(0), 2 => 2..4u64];

@@ -270,6 +270,7 @@ impl Model {
             }
             Command::Configure { settings, revision } => self.configure(settings, *revision),
             Command::Seed(_) => unreachable!("the golden scripts test seeds"),
+            Command::Cancel(_) => unreachable!("the oracle for bills tests cancellations"),
             Command::One(_) | Command::Several { .. } => Outcome::Rejected(Rejection::Misplaced),
             Command::StartClock { .. } => unreachable!("no random batch moves the clock"),
         }
@@ -612,10 +613,13 @@ impl Model {
     fn decide(&mut self, check: &Check, count: CountMode) -> Outcome {
         let (limits, is_blocked) = match &check.limits {
             // The name of no limiter here contains a type.
-            CheckLimits::Own(limits) => (limits.to_vec(), false),
+            CheckLimits::Own(limits) | CheckLimits::Strict(limits, None) => {
+                (limits.to_vec(), false)
+            }
             // No policy here is metered.
             CheckLimits::OwnWithType(limits, type_)
-            | CheckLimits::OwnUnlessMetered(limits, type_) => {
+            | CheckLimits::OwnUnlessMetered(limits, type_)
+            | CheckLimits::Strict(limits, Some(type_)) => {
                 let key = (check.object.namespace, type_.clone());
                 let terms =
                     self.policies.get(&key).map(|policy| &policy.terms).or(self.blocks.get(&key));

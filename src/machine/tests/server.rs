@@ -203,9 +203,19 @@ impl Server {
         key: Option<IdempotencyKey>,
         operation: Operation,
     ) -> Outcome {
+        self.send_command(Command::Several { key, operations: vec![operation] })
+    }
+
+    pub(super) fn cancel(&mut self, key: IdempotencyKey, operation: Operation) -> Outcome {
+        let operations = vec![operation];
+        let cancellation = Cancellation { key, operations, positions: vec![0], author: None };
+        self.send_command(Command::Cancel(cancellation.into()))
+    }
+
+    fn send_command(&mut self, command: Command) -> Outcome {
         self.operations += 1;
         self.sequence += 1;
-        let commands = Arc::new(vec![Command::Several { key, operations: vec![operation] }]);
+        let commands = Arc::new(vec![command]);
         let Self { session, sequence, .. } = *self;
         match self.apply(Group { session, sequence, acked_below: sequence, commands }) {
             Outcome::Several(mut results) => results.remove(0).outcome,

@@ -53,6 +53,9 @@ codes! {
     MonthUnavailable = 400, "month_unavailable", "the month has not begun, has passed the usage retention, or began before the upgrade to 0.6";
     NoPolicy = 400, "no_policy", "the request requires a policy, and none exists for its `type`",
         "no policy is stored for the type. Store one, as in `tallykeep policy put TYPE minute=100/1m`";
+    NotCancellable = 400, "not_cancellable", "the cancellation has no idempotency key, or the key's `ttl` does not allow it",
+        "only a check whose Idempotency-Key has a ttl can be cancelled. The ttl must be at most 600 seconds, and at most the \
+         cluster's idempotency.retention";
     NotTls = 400, "not_tls", "a plain HTTP request was sent to a TLS port", "this port uses TLS: use https://";
     OldHttpVersion = 400, "old_http_version", "an export was requested over HTTP/1.0, which cannot signal a truncated response";
     OtherClass = 400, "other_class", "the object belongs to another class";
@@ -80,6 +83,7 @@ codes! {
     MethodNotAllowed = 405, "method_not_allowed", "the route supports only the methods in the `Allow` header";
     AlreadyMember = 409, "already_member", "a member already has this id or address";
     CannotJoin = 409, "cannot_join", "this node is not configured for `join`, or cannot read the files that a new node needs";
+    CheckCancelled = 409, "check_cancelled", "the check with this idempotency key was cancelled";
     ClockDiffers = 409, "clock_differs", "the time to confirm differs from the cluster's clock",
         "the cluster's clock is more than 15 minutes from this time: nothing was confirmed";
     ClocksDisagree = 409, "clocks_disagree", "no majority of the nodes' wall clocks agrees";

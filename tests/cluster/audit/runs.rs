@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::archive::{Archive, midnight_ms, wait_files_containing};
-use crate::support::{Api, Setup, TestCluster, now_ms, wait_until};
+use crate::support::{Api, TestCluster, now_ms, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -65,10 +65,10 @@ async fn lowering_a_bill_or_changing_a_credit_grant_requires_the_billing_scope()
     assert_eq!(check(&app, 120).await.json()["balance"], 30);
 
     let refund = json!({"amount": {"tokens": 7}});
-    assert_eq!(
-        post(&app, "/refund", refund.clone()).await.json(),
-        json!({"refunded": 0, "unmatched": ["tokens"]})
-    );
+    post(&app, "/refund", refund.clone()).await.problem(403, "scope_missing");
+    post(&app, "/refund", json!({"amount": 1})).await.problem(403, "scope_missing");
+    let rate_limit = json!({"amount": {"hour": 1}});
+    assert_eq!(post(&app, "/refund", rate_limit).await.json(), json!({"refunded": 1}));
     let backdated = json!({"amount": {"tokens": 7}, "time": now_ms(api).await});
     post(&app, "/refund", backdated).await.problem(403, "scope_missing");
     post(&shop, "/reset", json!({})).await.problem(403, "scope_missing");

@@ -4,6 +4,7 @@ mod activity;
 mod advice;
 mod billing;
 mod blocks;
+mod cancellations;
 mod confirmations;
 mod credits;
 mod decisions;

@@ -45,6 +45,24 @@ async fn metered_type_rejects_own_limits_except_in_the_requests_of_the_guide() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_limit_leaves_the_hourly_count_of_a_strict_check_alone() {
+    let cluster = TestCluster::start_single().await;
+    let check = async |type_: Option<&str>, requests: u64, window_ms: u64| {
+        let config = json!({"requests": requests, "windowMs": window_ms});
+        let body = json!({"type": type_, "identifier": "ann", "config": config, "strict": true});
+        cluster.api().post(1, "/check", body.to_string()).await
+    };
+    for type_ in [Some("api"), None] {
+        for remaining in [1, 0] {
+            assert_eq!(check(type_, 100, 1).await.status, 200);
+            check(type_, 2, 3_600_000).await.assert_allowed(2, remaining);
+        }
+        assert_eq!(check(type_, 100, 1).await.status, 200);
+        check(type_, 2, 3_600_000).await.assert_denied(2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_commit_lists_only_the_names_that_it_cannot_bill() {
     let cluster = TestCluster::start_single().await;
     let api = cluster.api();

@@ -3,6 +3,7 @@
 //! - Every acknowledged debit, commit and refund is billed once, in the billing period of the usage. So is an unsettled
 //!   reservation that is charged on expiry. Nothing else is billed, except that a debit with an unknown outcome may be
 //!   billed once.
+//! - A cancelled debit is either refunded once or never billed, whichever of the two commands is applied first.
 //! - A period's total is what the allowance and credits paid, plus the overage.
 //! - Credits are conserved: each one is in the balance, has paid for usage, has an expiry entry, or was revoked.
 //! - A customer whose grants are all revoked has no credits.
@@ -14,6 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use std::mem;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -37,7 +39,7 @@ use crate::invariants::reserved::StoredReservations;
 pub const INVARIANT: &str = "bills match the acknowledged requests";
 
 /// The billing situations that the simulation must cover. Each must occur in at least one run of the default seeds.
-pub const REQUIRED_CASES: [&str; 24] = [
+pub const REQUIRED_CASES: [&str; 26] = [
     "statements",
     "corrected-statements",
     "periods-using-credits",
@@ -47,7 +49,9 @@ pub const REQUIRED_CASES: [&str; 24] = [
     "accounts-paying-with-expired-credits",
     "exactly-checked-accounts",
     "denials",
-    "caps-before-switch",
+    "requests-before-switch",
+    "cancellations-after-their-checks",
+    "cancellations-overtaking-their-checks",
     "releases",
     "renewals",
     "abandoned-reservations",
@@ -94,6 +98,8 @@ pub struct ExpectedAccount {
     committed: [u64; 2],
     refunded: [u64; 2],
     returned_credits: u64,
+    /// The cancellations that have found a decision, by their unique author, until their refunds are in the other fields.
+    pub cancellations: BTreeMap<String, CancelledDebit>,
     /// The charges that no client has started to refund.
     refundable: Vec<Charge>,
 }
@@ -104,6 +110,14 @@ pub struct Charge {
     pub cost: u64,
     /// When the debit or the reservation was made, in ms since the Unix epoch on the cluster's clock.
     pub at_ms: u64,
+}
+
+/// A debit that was decided before its cancellation. Its client may not know the decision.
+#[derive(Clone, Copy, Debug)]
+pub struct CancelledDebit {
+    pub cost: u64,
+    pub is_allowed: Option<bool>,
+    pub is_capped: bool,
 }
 
 impl BillingRecords {
@@ -158,6 +172,31 @@ impl ExpectedAccount {
         self.revoked += returned.revoked;
     }
 
+    /// Records each cancelled debit that has a refund among the usage log's `refunds`, together with that refund.
+    fn record_cancellations(&mut self, refunds: &[Action]) -> Result<(), String> {
+        for (name, debit) in mem::take(&mut self.cancellations) {
+            let mut own = refunds.iter().filter_map(|action| match action {
+                Action::Refund { amount, returned, time, author: Some(author), .. }
+                    if *author == name =>
+                {
+                    Some((Charge { cost: *amount, at_ms: *time }, *returned))
+                }
+                _ => None,
+            });
+            let refund = own.next();
+            let is_allowed = debit.is_allowed.unwrap_or(refund.is_some());
+            let cost = refund.map(|(charge, _)| charge.cost);
+            expect_equal("a cancellation's refund", cost, is_allowed.then_some(debit.cost))?;
+            expect_equal("the number of its further refunds", own.count(), 0)?;
+            if let Some((charge, returned)) = refund {
+                self.record_debit(charge, debit.is_capped);
+                self.refundable.pop();
+                self.record_refund(charge, returned);
+            }
+        }
+        Ok(())
+    }
+
     /// Removes and returns a random charge that has not been refunded.
     pub fn take_refundable(&mut self, rng: &mut StdRng) -> Option<Charge> {
         if self.refundable.is_empty() {
@@ -183,11 +222,16 @@ pub async fn check(world: &World, hosts: &[Host]) -> Result<(), String> {
     for customer in &CUSTOMERS {
         let periods = wait_for_statement(&process, customer).await?;
         let available = read_available(&process, customer).await?;
-        let expired = sum_expiry_entries(&process, customer).await?;
+        let expiries = read_actions(&process, customer, "expiry").await?.into_iter();
+        let expired = expiries
+            .map(|it| if let Action::Expiry { amount, .. } = it { amount } else { 0 })
+            .sum();
+        let refunds = read_actions(&process, customer, "refund").await?;
 
         let mut records = lock(&world.billing);
         let cap = records.overage_cap;
         let expected = records.account(customer);
+        expected.record_cancellations(&refunds)?;
         let describe = |error| format!("{}: {error}\n{expected:?}\n{periods:?}", customer.name);
         check_usage(customer, cap, expected, &periods).map_err(describe)?;
         let credits = sum_credits(&periods).map_err(describe)?;
@@ -364,21 +408,22 @@ pub async fn wait_for_removal_of_reservations(hosts: &[Host]) -> Result<(), Stri
     Err("a reservation is never removed".to_owned())
 }
 
-/// Returns the total amount of the customer's `expiry` entries in the usage logs.
-async fn sum_expiry_entries(process: &Process, customer: &Customer) -> Result<u64, String> {
+/// Reads the customer's entries with this action from the usage logs.
+async fn read_actions(
+    process: &Process,
+    customer: &Customer,
+    action: &str,
+) -> Result<Vec<Action>, String> {
     let snapshot = process.node.reads().snapshot().await.map_err(|error| error.message)?;
-    let filter = Filter::default().with(Field::UserId, customer.name).with(Field::Action, "expiry");
+    let filter = Filter::default().with(Field::UserId, customer.name).with(Field::Action, action);
     let mut walk = Walk::new(&Scope::Namespace(usage_log::NAMESPACE), filter);
-    let mut sum = 0;
+    let mut actions = Vec::new();
     while let Some(chunk) = walk.next_chunk(&*snapshot).map_err(|error| error.to_string())? {
         for found in chunk {
-            match UsageEntry::parse(&found.text) {
-                Some(UsageEntry { action: Action::Expiry { amount, .. }, .. }) => sum += amount,
-                other => return Err(format!("an expiry entry contains {other:?}")),
-            }
+            actions.push(UsageEntry::parse(&found.text).ok_or("a usage entry is invalid")?.action);
         }
     }
-    Ok(sum)
+    Ok(actions)
 }
 
 /// Waits until the customer's first statement is in the usage log. Returns the customer's billing periods, oldest

@@ -8,11 +8,11 @@ use std::io;
 use tallykeep_api_types::{ImportBatch, ImportResult, ImportResults, parse_strict};
 use tallykeep_machine::audit::dry_run::{self, DryRunCursor};
 use tallykeep_machine::{
-    Import, ImportStatus, ImportedEntry, Namespace, Operation, Outcome, Rejection, Row, Table,
-    View, daily_shard,
+    Import, ImportStatus, ImportedEntry, Namespace, Operation, Outcome, Row, Table, View,
+    daily_shard,
 };
 use tallykeep_primitives::bounds::IMPORT_CURSOR_CHARS_MAX;
-use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::opaque;
 
 use crate::base::body::Payload;

@@ -14,7 +14,7 @@ use tallykeep_api_types as api;
 use tallykeep_api_types::SuccessResponse;
 use tallykeep_machine::{
     Charge, Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome,
-    Refund, RefundScope, Rejection, Reset,
+    Refund, RefundScope, Rejection, Reset, SINCE_0_7,
 };
 use tallykeep_primitives::bounded::TimeMs;
 use tallykeep_primitives::bounds::TIME_MS_MAX;
@@ -247,6 +247,9 @@ pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check
     let limits = match (config, r#type) {
         (Some(limits), _) if limits.iter().any(|limit| limit.metered) => {
             return Err(Error::invalid_field("config: only a policy's limit can be metered"));
+        }
+        (Some(limits), type_) if is_strict && scope.version >= SINCE_0_7 => {
+            CheckLimits::Strict(limits, type_.map(Into::into))
         }
         (Some(limits), Some(type_)) if is_strict => {
             CheckLimits::OwnUnlessMetered(limits, type_.into())

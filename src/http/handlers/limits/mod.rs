@@ -1,6 +1,7 @@
 //! Rate limits: checks and reservations.
 
 mod addresses;
+pub(crate) mod cancel;
 pub(crate) mod check;
 mod confirmation;
 pub(crate) mod denials;

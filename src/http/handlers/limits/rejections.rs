@@ -39,9 +39,7 @@ pub(crate) fn explain_check(
             );
         }
         CheckLimits::Policy(type_) => read_limits(api, object.namespace, type_, identifier),
-        CheckLimits::Own(limits)
-        | CheckLimits::OwnWithType(limits, _)
-        | CheckLimits::OwnUnlessMetered(limits, _) => limits.to_vec(),
+        own => own.own().map(|limits| limits.to_vec()).unwrap_or_default(),
     };
     let message = match rejection {
         Rejection::UnknownLimit => describe_unknown_limit(cost.by_name.keys(), &limits),

@@ -17,6 +17,7 @@ mod late_holds;
 mod low_balance;
 mod meter;
 mod months;
+mod refund;
 
 use std::collections::BTreeMap;
 use std::{io, mem};
@@ -54,6 +55,7 @@ pub(super) use meter::Usage;
 pub use meter::{Meter, MeterAdditions, MeteredClaim, PeriodUsage, Sums};
 pub use months::{Changes, GrantHistory, MonthlyChanges, MonthsRecord, load_changes};
 pub(crate) use months::{remove_history, start_recording};
+pub(crate) use refund::{refund_check, would_lower_bill};
 
 /// The stored state that all accounts share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,8 +3,8 @@
 //! A counter is identified by its limit's name, algorithm and window ([`Limit::shares_counter`]). Requests under other
 //! limits do not affect it. Metered limits have no counters: see [`crate::limits::billing`].
 //!
-//! The Durable Objects guide requires one special case: a check whose `config` is a single unnamed fixed window applies
-//! its own `windowMs` to the counter of the last such check.
+//! The Durable Objects guide requires one special case: a check that is not strict, and whose `config` is a single unnamed
+//! fixed window, applies its own `windowMs` to the counter of the last such check.
 
 use serde::{Deserialize, Serialize};
 

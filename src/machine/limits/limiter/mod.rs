@@ -41,7 +41,7 @@ use crate::keys::{self, SteadyAlarm, split_cell};
 use crate::object::{LimiterSize, ObjectRecord, ObjectRef, ObjectState};
 use crate::outcome::{Outcome, Rejection, TickStats};
 use crate::table::{Table, View, corrupt, read};
-use crate::{SINCE_0_6, SteadyMs, Transaction};
+use crate::{SINCE_0_6, SINCE_0_7, SteadyMs, Transaction};
 
 pub(crate) use check::{
     Checked, charge_denied, check, check_among, peek, peek_after_denial, reserve_with_rule,
@@ -434,6 +434,12 @@ pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> ApplyResult<Outco
     }
 
     // The metered limits can reject the refund, so they are evaluated before anything is written.
+    if let RefundScope::All(Some(type_)) = scope
+        && *tx.version >= SINCE_0_7
+        && billing::would_lower_bill(tx, refund, type_)?
+    {
+        return Err(Rejection::RefundBilled.into());
+    }
     let mut metered = BTreeMap::new();
     let mut billed = None;
     if let RefundScope::Billed { type_, at_ms, author } = scope

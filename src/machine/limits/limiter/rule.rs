@@ -31,6 +31,8 @@ pub struct Rule<'a> {
     pub skipped: Vec<Limit>,
     /// Whether the limits are the request's own `config`.
     pub is_config: bool,
+    /// Whether the request is [`CheckLimits::Strict`].
+    pub is_strict: bool,
     /// The identifier's terms, which `limits` already reflects.
     pub terms: Terms,
     /// Since when the policy, the plan and the terms are unchanged, in ms since the Unix epoch; 0 for a `config`.
@@ -154,8 +156,9 @@ impl<'a> Rule<'a> {
         }
         if let Some(changed_ms) = self.terms.next_change_ms() {
             let limits = self.limits.to_vec().into();
-            self.next =
-                Some(Box::new(Rule { limits, is_config: true, changed_ms, ..Rule::default() }));
+            let Self { is_config, is_strict, .. } = self;
+            let next = Rule { limits, is_config, is_strict, changed_ms, ..Rule::default() };
+            self.next = Some(Box::new(next));
         }
         Ok(self)
     }
@@ -164,7 +167,7 @@ impl<'a> Rule<'a> {
     pub(crate) fn for_check(tx: &Transaction, check: &'a Check, now_ms: u64) -> ApplyResult<Self> {
         let Check { object, identifier, cost, limits } = check;
         let rule = match limits {
-            CheckLimits::OwnUnlessMetered(_, type_)
+            CheckLimits::OwnUnlessMetered(_, type_) | CheckLimits::Strict(_, Some(type_))
                 if policy::find_cached(tx, object.namespace, type_, PolicyRecord::is_metered)?
                     .is_some() =>
             {
@@ -174,6 +177,10 @@ impl<'a> Rule<'a> {
             | CheckLimits::OwnWithType(limits, _)
             | CheckLimits::OwnUnlessMetered(limits, _) => {
                 Some(Self::from_config(limits).with_block(tx, check, now_ms)?)
+            }
+            CheckLimits::Strict(limits, _) => {
+                let rule = Self { is_strict: true, ..Self::from_config(limits) };
+                Some(rule.with_block(tx, check, now_ms)?)
             }
             CheckLimits::Policy(type_) => {
                 Rule::load_cached(tx, object.namespace, type_, identifier, now_ms)?
@@ -266,7 +273,7 @@ impl<'a> Rule<'a> {
     /// replace the current window, and a release could not restore that window.
     pub(super) fn is_guide(&self, mode: CountMode) -> bool {
         let is_basic = matches!(&*self.limits, [limit] if limit.is_basic_fixed_window());
-        self.is_config && is_basic && mode.reservation_number().is_none()
+        self.is_config && !self.is_strict && is_basic && mode.reservation_number().is_none()
     }
 
     /// Returns the limits that apply to the identifier when it is not blocked, each with its decision for the next

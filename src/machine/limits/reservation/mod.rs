@@ -192,6 +192,7 @@ fn create(
         let (policy, stated_type) = match &check.limits {
             CheckLimits::Policy(type_) => (Some(type_.clone()), None),
             CheckLimits::Own(_) => (None, None),
+            CheckLimits::Strict(_, type_) => (None, type_.clone()),
             CheckLimits::OwnWithType(_, type_) | CheckLimits::OwnUnlessMetered(_, type_) => {
                 (None, (*tx.version >= SINCE_0_6).then(|| type_.clone()))
             }

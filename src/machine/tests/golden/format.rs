@@ -128,6 +128,9 @@ pub(super) fn format_outcome(outcome: &Outcome) -> String {
             format!("rejected: {rejection:?}, check {position}")
         }
         Outcome::ReservationExpired { .. } => "the reservation has expired".to_owned(),
+        Outcome::Cancelled { was_found, unrefunded } => {
+            format!("cancelled, found={was_found} unrefunded={unrefunded}")
+        }
         Outcome::Raised { version } => format!("raised to {version}"),
         Outcome::LegalHoldSet { existed } => {
             format!("set, {}", if *existed { "in place of one" } else { "where there was none" })

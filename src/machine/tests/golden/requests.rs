@@ -16,6 +16,7 @@ pub(super) const DEFAULT_TYPE: &str = "api";
 /// - `policy=TYPE` together with limits only states the type. With `policy="TYPE!"`, a metered policy rejects them.
 /// - `key=NAME` sends the request with an idempotency key. `by=` sets the key's client, `request=` its fingerprint, and
 ///   `ttl=` its lifetime.
+/// - With `key=`, `cancel="0,2"` cancels these operations instead of sending them.
 /// - `repeat=N` puts N commands into one group, and appends a number to the identifier or name of each.
 /// - With `together=true` or `key=`, `repeat=N` instead sends one command with N identical operations.
 /// - With `apart=true` and `key=`, `repeat=N` sends N separate commands, each with its own numbered idempotency key.
@@ -29,6 +30,7 @@ pub(super) enum Request {
         #[arg(key)] policy: Option<String>,
         #[arg(key, optional)] cost: Cost,
         #[arg(key)] object: Option<String>,
+        #[arg(key, optional)] strict: bool,
     },
     /// Counts a cost, even beyond the limits. `time` backdates the usage.
     Charge {
@@ -121,11 +123,19 @@ impl Runner {
         let together = take_argument(&mut line, "together")?.unwrap_or(false);
         let apart = take_argument(&mut line, "apart")?.unwrap_or(false);
         let key = take_idempotency_key(&mut line)?;
+        let cancelled: Option<String> = take_argument(&mut line, "cancel")?;
         let request = Request::try_from(&line)?;
 
         if !apart && (together || key.is_some()) {
             let operations = vec![self.build_operation(request, "")?; repeat.unwrap_or(1)];
-            return Ok(vec![Command::Several { key, operations }]);
+            let Some((key, cancelled)) = key.zip(cancelled) else {
+                return Ok(vec![Command::Several { key, operations }]);
+            };
+            let positions =
+                cancelled.split(',').map(|it| Ok(it.parse()?)).collect::<Result<_>>()?;
+            let cancellation =
+                Cancellation { key, operations, positions, author: Some("app".into()) };
+            return Ok(vec![Command::Cancel(cancellation.into())]);
         }
         let mut commands = Vec::new();
         for number in 0..repeat.unwrap_or(1) {
@@ -145,9 +155,12 @@ impl Runner {
     /// Converts a request into an operation, and appends `suffix` to its identifier or name.
     fn build_operation(&mut self, request: Request, suffix: &str) -> Result<Operation> {
         Ok(match request {
-            Request::Check { identifier, limits, policy, cost, object } => {
+            Request::Check { identifier, limits, policy, cost, object, strict } => {
                 let object = self.object(object.as_ref().unwrap_or(&identifier));
-                let limits = select_limits(limits, policy)?;
+                let limits = match strict {
+                    true => CheckLimits::Strict(Limits::new(limits)?, policy),
+                    false => select_limits(limits, policy)?,
+                };
                 Operation::Check(Check { object, identifier: identifier + suffix, cost, limits })
             }
             Request::Charge { identifier, limits, policy, cost, object, time, author } => {

@@ -30,6 +30,8 @@ use crate::*;
 const KEPT_MS: u64 = 300_000;
 /// How long a reservation that was never renewed is kept after it expires. The ten seconds allow for a late tick.
 const GRACE_MS: u64 = KEPT_MS + 10_000;
+/// The longest lifetime of an idempotency key that allows a cancellation.
+const KEY_TTL_MS: u64 = 600_000;
 /// Scenarios of this length get no more long waits, so that grants and usage logs stay within their retention.
 const SCENARIO_MS_MAX: u64 = 250 * DAY_MS;
 
@@ -149,7 +151,7 @@ enum Kind {
 }
 
 /// One action in a test case. Limits and costs are strings, so that a failing case is readable. `Age` waits until
-/// the newest reservation has the given age.
+/// the newest reservation has the given age. `Cancel` and `Settle` count back from the newest check or reservation.
 #[derive(Clone, Debug)]
 enum Step {
     Wait { ms: u64 },
@@ -157,6 +159,7 @@ enum Step {
     Age { age_ms: u64 },
     Settle { back: usize, settlement: Settlement },
     Refund { amount: &'static str, ago_ms: Option<u64>, is_billed: bool },
+    Cancel { back: usize },
     Reset { limit: Option<&'static str> },
     Policy(String),
     Plan { name: &'static str, changes: Option<String> },
@@ -278,6 +281,7 @@ fn step(
                 let ago_ms = if is_billed { ago_ms } else { None };
                 Step::Refund { amount, ago_ms, is_billed }
             }),
+        5 => (0..2usize).prop_map(|back| Step::Cancel { back }),
         2 => prop::option::of(name()).prop_map(|limit| Step::Reset { limit }),
         3 => policy.prop_map(Step::Policy),
         2 => (select(&PLANS[..]), plan).prop_map(|(name, changes)| Step::Plan { name, changes }),
@@ -289,6 +293,14 @@ fn step(
             .prop_map(|(id, limit, amount, duration_ms)| Step::Grant { id, limit, amount, duration_ms }),
         5 => (0..12u8, select(&[0, 0, 1, 5][..])).prop_map(|(id, amount)| Step::Revoke { id, amount }),
     ]
+}
+
+struct KnownCheck {
+    key: IdempotencyKey,
+    operation: Operation,
+    at_ms: u64,
+    /// The costs that the check was billed, by limit, until it is cancelled.
+    costs: Vec<(String, u64)>,
 }
 
 struct KnownReservation {
@@ -344,6 +356,7 @@ struct Oracle {
     accounts: BTreeMap<String, Account>,
     unmetered: History,
     reservations: Vec<KnownReservation>,
+    checks: Vec<KnownCheck>,
     /// The limit and the amounts of each expected `refund` entry in the usage log.
     refunds: Vec<(String, Returned)>,
 }
@@ -362,8 +375,8 @@ impl Oracle {
             .map(|limit| (limit.name.clone().unwrap(), Account::new(limit, start_ms)))
             .collect();
         let unmetered = History::new(&limits[2]);
-        let (reservations, refunds) = Default::default();
-        Ok(Self { start_ms, server, catalog, accounts, unmetered, reservations, refunds })
+        let (reservations, checks, refunds) = Default::default();
+        Ok(Self { start_ms, server, catalog, accounts, unmetered, reservations, checks, refunds })
     }
 
     fn terms(&self) -> Terms {
@@ -408,6 +421,7 @@ impl Oracle {
                 let amount = amount.parse::<Cost>().unwrap().zero_unnamed_limits();
                 self.refund(amount, ago_ms.map(|ms| now_ms - ms), is_billed)?;
             }
+            Step::Cancel { back } => self.cancel(back)?,
             Step::Reset { limit } => {
                 // A metered limit cannot be reset (rule 11 of `counting.md`).
                 let is_metered = limit.is_some_and(|name| self.accounts.contains_key(name));
@@ -485,6 +499,14 @@ impl Oracle {
             returned.insert(limit.key().into_owned(), payment);
         }
         let outcome = self.server.send(Operation::Refund(refund));
+        let would_lower_bill = |limit: &Limit| {
+            let amount = find_cost(&amount, limit).unwrap_or(0);
+            limit.metered && self.preview(limit).refund(now_ms, amount) != Returned::default()
+        };
+        if !is_billed && limits.iter().any(would_lower_bill) {
+            prop_assert_eq!(outcome, Outcome::Rejected(Rejection::RefundBilled));
+            return Ok(());
+        }
         if amount.by_name.is_empty() && refunds.len() > 1 {
             prop_assert_eq!(outcome, Outcome::Rejected(Rejection::AmbiguousRefund));
             self.accounts = accounts_before;
@@ -499,6 +521,20 @@ impl Oracle {
         let is_expected =
             matches!(&outcome, Outcome::Refunded { metered, .. } if *metered == returned);
         prop_assert!(is_expected, "{outcome:?}, expected {returned:?}");
+        Ok(())
+    }
+
+    /// Cancels a check, which is a refund at its time for as long as its key lives (rule 19 of `counting.md`).
+    fn cancel(&mut self, back: usize) -> TestResult {
+        let Some(check) = self.checks.iter_mut().nth_back(back) else { return Ok(()) };
+        let at_ms = check.at_ms;
+        let was_found = self.server.now_ms < at_ms + KEY_TTL_MS;
+        let outcome = self.server.cancel(check.key, check.operation.clone());
+        prop_assert_eq!(outcome, Outcome::Cancelled { was_found, unrefunded: 0 });
+        for (name, cost) in std::mem::take(&mut check.costs).into_iter().filter(|_| was_found) {
+            let returned = self.account(&name).refund(at_ms, cost);
+            self.refunds.extend((returned != Returned::default()).then_some((name, returned)));
+        }
         Ok(())
     }
 
@@ -625,7 +661,10 @@ impl Oracle {
                 Operation::CheckAll(CheckAll { checks: vec![check], reserve })
             }
         };
-        let outcome = self.server.send(operation.clone());
+        let id = (self.checks.len() as u128).to_be_bytes();
+        let key = IdempotencyKey { id, client: id, fingerprint: id, ttl_ms: Some(KEY_TTL_MS) };
+        let key = (kind == Kind::Check).then_some(key);
+        let outcome = self.server.send_with_key(key, operation.clone());
         let is_charge = matches!(kind, Kind::Charge | Kind::Late { .. });
         let [decision] = decisions(&outcome) else {
             return Err(TestCaseError::fail(format!("{outcome:?}")));
@@ -705,6 +744,16 @@ impl Oracle {
             }
         }
         self.notify_denials(denied);
+        if let Some(key) = key {
+            let billed = costs.iter().filter(|(limit, _)| limit.metered);
+            let costs = billed.map(|(limit, cost)| (limit.key().into_owned(), *cost)).collect();
+            self.checks.push(KnownCheck {
+                key,
+                operation: operation.clone(),
+                at_ms: now_ms,
+                costs,
+            });
+        }
         if let (
             Kind::Reserve { ttl_ms, on_expiry },
             Outcome::CheckedAll { reservation: Some(new), .. },

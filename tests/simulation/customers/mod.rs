@@ -19,8 +19,8 @@ use tokio::time::{sleep, timeout};
 
 use tallykeep_machine::format::{RESERVATION_KEPT_MS, RESERVATION_LATE_MS};
 use tallykeep_machine::{
-    ChangeGrant, Check, CheckAll, CheckLimits, GrantAction, IdempotencyKey, Namespace, NewGrant,
-    NewReservation, Operation, Outcome, Refund, RefundScope, Rejection, Reserve, SetPlan,
+    ChangeGrant, Check, CheckAll, CheckLimits, Command, GrantAction, IdempotencyKey, Namespace,
+    NewGrant, NewReservation, Operation, Outcome, Refund, RefundScope, Rejection, Reserve, SetPlan,
     SetPolicy, SetTerms, Settle, Settlement,
 };
 use tallykeep_primitives::cost::Cost;
@@ -36,6 +36,8 @@ use crate::history::Response;
 use crate::invariants::billing::{self, Charge};
 use crate::invariants::liveness::RECOVERY_TIMEOUT;
 use crate::invariants::versions::{self, Switch};
+
+mod cancellations;
 
 pub const POLICY: &str = "models";
 const LIMIT: &str = "tokens";
@@ -171,6 +173,7 @@ impl BillingClients {
                 Vec::new()
             });
         }
+        tasks.spawn(new_client().abandon_debits(stop.clone()));
         Self { operator, tasks, stop }
     }
 
@@ -309,7 +312,7 @@ impl Client {
     /// so it is retried throughout the upgrade.
     async fn check_own_limit(&mut self) {
         let limit: Limit = "5/1h".parse().expect("the limit is valid");
-        let limits = CheckLimits::OwnUnlessMetered(limit.into(), POLICY.to_owned());
+        let limits = CheckLimits::Strict(limit.into(), Some(POLICY.to_owned()));
         let check = Check { limits, ..CUSTOMERS[1].check(1) };
         let outcome = self.send_until_resolved(Operation::Check(check)).await;
         if outcome != Outcome::Rejected(Rejection::MeteredPolicy) {
@@ -575,21 +578,32 @@ impl Client {
         key: Option<IdempotencyKey>,
         operation: Operation,
     ) -> Result<Outcome, Response> {
+        let command = match key {
+            Some(_) => Command::Several { key, operations: vec![operation] },
+            None => Command::One(operation),
+        };
+        self.propose_once(command).await
+    }
+
+    /// Like [`Self::send_once`], for a command with one result.
+    #[expect(clippy::result_large_err, reason = "a response can contain an outcome")]
+    async fn propose_once(&mut self, command: Command) -> Result<Outcome, Response> {
         let process = self.hosts.iter().filter_map(Host::process).choose(&mut self.rng);
         let process = process.ok_or(Response::Unchanged("node_down"))?;
         let result = tokio::select! {
             biased;
             () = process.lifecycle.wait_for_end() => Err(Response::Unknown),
-            result = process.proposer.execute(key, operation.clone()) => match result {
-                Ok(result) => Ok(result.outcome),
+            result = process.proposer.propose(command.clone()) => match result {
+                Ok(Outcome::Several(mut results)) => Ok(results.remove(0).outcome),
+                Ok(outcome) => Ok(outcome),
                 Err(error) => Err(classify_error(&self.world, &error)),
             },
         };
         if result == Err(Response::Unchanged(Code::NotYetSupported.as_str())) {
-            lock(&self.world.billing).count("caps-before-switch");
+            lock(&self.world.billing).count("requests-before-switch");
         }
         let node = process.node.id();
-        self.world.record_event(format_args!("billing at node {node}: {operation:?} {result:?}"));
+        self.world.record_event(format_args!("billing at node {node}: {command:?} {result:?}"));
         result
     }
 
