@@ -28,12 +28,17 @@ from tallykeep_testing.markdown import code_blocks, code_spans
 
 
 class Application(BaseHTTPRequestHandler):
-    """An upstream application that echoes each request's body."""
+    """An upstream application that echoes each request's body and X-Forwarded-For.
+
+    A request for /tokens/N reports the cost N in the header X-Tokens."""
 
     def do_GET(self) -> None:
         """Responds with 403 for /forbidden, and with 200 otherwise."""
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.send_response(403 if self.path == "/forbidden" else 200)
+        self.send_header("X-Visitor", self.headers.get("X-Forwarded-For", ""))
+        if self.path.startswith("/tokens/"):
+            self.send_header("X-Tokens", self.path.removeprefix("/tokens/"))
         self.end_headers()
         self.wfile.write(b"application:" + body)
 

@@ -56,10 +56,8 @@ class Example:
     port: int
     # The body of the proxy's 429 response.
     denial_body: bytes
-    # `fails_open` is true if the proxy allows requests while the cluster is down. To get the
-    # opposite behaviour, a test replaces `change[0]` with `change[1]` in the configuration.
-    fails_open: bool
-    change: tuple[str, str]
+    # The manual's replacement in the configuration that allows requests while the cluster is down.
+    fail_open: tuple[str, str]
     # The `type` field of the rate limit checks that the proxy sends.
     type: str
     page: str = "proxies.md"
@@ -73,24 +71,21 @@ EXAMPLES = {
         commands=[NGINX],
         port=8080,
         denial_body=rb'{"error":"Too Many Requests"}',
-        fails_open=True,
-        change=("@outage {", "@outage { return 503;"),
+        fail_open=("return 503;", "return 204;"),
         type="nginx",
     ),
     "caddy": Example(
         commands=[("caddy", "run", "--config", "cluster/caddy/Caddyfile")],
         port=8080,
         denial_body=rb'{"allowed":false,.+}',
-        fails_open=True,
-        change=("status 2xx 5xx", "status 2xx"),
+        fail_open=("status 2xx", "status 2xx 5xx"),
         type="caddy",
     ),
     "traefik": Example(
         commands=[NGINX, ("traefik", "--configFile=cluster/traefik/traefik.yaml")],
         port=8088,
         denial_body=rb'{"allowed":false,.+}',
-        fails_open=True,
-        change=("@outage {", "@outage { return 503;"),
+        fail_open=("return 503;", "return 204;"),
         type="proxy",
         shows_remaining=False,
     ),
@@ -98,8 +93,7 @@ EXAMPLES = {
         commands=[("envoy", "-c", "cluster/envoy/envoy.yaml", *ENVOY_OPTIONS)],
         port=8088,
         denial_body=b"",
-        fails_open=False,
-        change=("failure_mode_deny: true", "failure_mode_deny: false"),
+        fail_open=("failure_mode_deny: true", "failure_mode_deny: false"),
         type="web/masked_remote_address",
         page="envoy.md",
         limit=100,

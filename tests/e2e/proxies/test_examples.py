@@ -53,6 +53,12 @@ def test_proxy_enforces_the_limit_per_client_address(proxy: Proxy, client: Clien
         assert response.headers["X-RateLimit-Reset"]
 
 
+def test_proxy_tells_the_application_the_real_address_despite_a_forged_header(proxy: Proxy) -> None:
+    source = next(SOURCES)
+    response = send_request(proxy.address, headers={"X-Forwarded-For": "9.9.9.9"}, source=source)
+    assert response.headers["X-Visitor"].split(",")[-1].strip() == source
+
+
 def test_proxy_adds_cors_headers_to_429_responses_and_does_not_limit_preflight_requests(
     proxy: Proxy, client: Client
 ) -> None:

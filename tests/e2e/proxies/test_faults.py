@@ -101,8 +101,8 @@ def test_proxy_logs_the_cause_of_a_configuration_error(
     cause = nginx if uses_nginx else caddy if example is EXAMPLES["caddy"] else envoy
     assert f"`{cause}`" in (GUIDE / example.page).read_text()
     with running(example, setup, *(WITHOUT_TLS if mistake == "plain" else [])) as wrong:
-        # nginx treats an untrusted certificate as an outage, so it counts locally.
-        expected = [*[200] * 5, 429] if uses_nginx and mistake == "ca" else [500] * 6
+        # nginx treats an untrusted certificate as an outage.
+        expected = [503 if uses_nginx and mistake == "ca" else 500] * 6
         source = next(SOURCES)
         assert [send_request(wrong.address, source=source).status for _ in range(6)] == expected
         wait_for(f"the log contains {cause}", lambda: cause in wrong.log.read_text())
@@ -165,24 +165,14 @@ def test_proxies_allow_exactly_the_limit_while_one_node_is_paused_or_killed(
             installed.run("status", "--wait-ready", "60s")
 
 
-@pytest.mark.parametrize("name", ["nginx", "traefik"])
-def test_nginx_counts_each_visitor_locally_during_an_outage(name: str, setup: Setup) -> None:
-    dead = [f"127.0.0.1:{port}" for port in free_ports(3)]
-    with running(EXAMPLES[name], replace(setup, nodes=dead)) as proxy:
-        for source in (next(SOURCES), next(SOURCES)):
-            responses = [
-                # A visitor must not get a new count by naming another identifier.
-                send_request(
-                    proxy.address,
-                    headers={"Origin": "https://shop.example", "X-Identifier": f"forged-{sent}"},
-                    source=source,
-                )
-                for sent in range(7)
-            ]
-            assert [response.status for response in responses] == [*[200] * 5, 429, 429]
-            assert "Retry-After" not in responses[0].headers
-            assert responses[-1].headers["Retry-After"] == "12"
-            assert responses[-1].headers["Access-Control-Allow-Origin"] == "https://shop.example"
+@pytest.mark.parametrize("proxy", ["nginx", "caddy", "traefik"], indirect=True)
+def test_proxy_with_its_own_limit_does_not_bypass_a_metered_policy(
+    proxy: Proxy, setup: Setup, installed: InstalledCluster, client: Client
+) -> None:
+    installed.run("policy", "put", "sold", "calls=3/month,metered")
+    with running(proxy.example, setup, (r'"type":"\w+"', '"type":"sold"')) as front:
+        assert client(front.address).status == 500
+        wait_for("the cause is logged", lambda: "status 400" in front.log.read_text())
 
 
 def test_proxy_forwards_requests_during_a_cluster_outage_only_if_set_to_fail_open(
@@ -196,7 +186,7 @@ def test_proxy_forwards_requests_during_a_cluster_outage_only_if_set_to_fail_ope
             return True
         assert response.status >= 500
         assert b"application:" not in response.body
-        if proxy.example is EXAMPLES["nginx"]:
+        if proxy.example is not EXAMPLES["envoy"]:
             assert (response.status, response.headers["Retry-After"]) == (503, "1")
         return False
 
@@ -204,9 +194,10 @@ def test_proxy_forwards_requests_during_a_cluster_outage_only_if_set_to_fail_ope
         installed.signal(node, SIGKILL)
     try:
         for proxy in proxies.values():
-            assert is_forwarded(proxy) is proxy.example.fails_open
-            with running(proxy.example, setup, proxy.example.change) as changed:
-                assert is_forwarded(changed) is not proxy.example.fails_open
+            assert not is_forwarded(proxy), proxy.example.type
+            assert f"`{proxy.example.fail_open[1]}`" in (GUIDE / proxy.example.page).read_text()
+            with running(proxy.example, setup, proxy.example.fail_open) as changed:
+                assert is_forwarded(changed)
     finally:
         installed.start(*installed.ids)
     for proxy in proxies.values():

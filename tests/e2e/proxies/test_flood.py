@@ -33,7 +33,7 @@ BURST = 3000
 LIMIT = 5
 # A browser sends this many requests at once on an HTTP/2 connection.
 STREAMS = 100
-# The manual's change for using a policy, without which nothing is billed.
+# The manual's change for using a policy.
 USE_POLICY = (r',"config":\\?\{.*?\}', "")
 
 Flood = Callable[[Proxy, str, str], Counter[int]]
@@ -161,7 +161,7 @@ def test_nginx_serves_visitors_beside_unfinished_requests_and_soon_closes_those(
     setup: Setup,
 ) -> None:
     attacker = next(SOURCES)
-    with running(EXAMPLES["nginx"], setup) as proxy, ExitStack() as stack:
+    with running(EXAMPLES["nginx"], setup, USE_POLICY) as proxy, ExitStack() as stack:
         held = [stack.enter_context(start_request(proxy, attacker)) for _ in range(1000)]
         assert send_request(proxy.address, source=next(SOURCES)).status == 200
         held[-1].settimeout(20)
@@ -172,7 +172,8 @@ def test_nginx_does_not_fail_open_when_its_default_connections_run_out(setup: Se
     attacker = next(SOURCES)
     # Without `keepalive`, each check needs a new connection to a node, as it does in a burst.
     removal = (f"{CONNECTION_LIMIT}|client_header_timeout .*|keepalive .*", "")
-    with running(EXAMPLES["nginx"], setup, USE_POLICY, removal) as proxy, ExitStack() as stack:
+    nginx = EXAMPLES["nginx"]
+    with running(nginx, setup, USE_POLICY, removal, nginx.fail_open) as proxy, ExitStack() as stack:
         assert flood_http1(proxy, attacker, attacker, LIMIT) == {200: LIMIT}
         statuses: Counter[int] = Counter()
         # Depending on how many connections are left, a different step of a check finds none.
