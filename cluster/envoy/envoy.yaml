@@ -45,19 +45,23 @@ static_resources:
                           route: { cluster: application }
                         # The header `:path` would have the query string, too, and `/login?x` another limit or none.
                         - match: { path_separated_prefix: /login, case_sensitive: false }
-                          route:
-                            cluster: application
-                            rate_limits:
-                              # A client with IPv6 has a whole /64, and can send each request from another address.
-                              - actions: [{ masked_remote_address: { v6_prefix_mask_len: 64 } }]
-                              - actions:
-                                  - generic_key: { descriptor_key: path, descriptor_value: /login }
-                                  - masked_remote_address: { v6_prefix_mask_len: 64 }
+                          route: { cluster: application }
+                          typed_per_filter_config:
+                            envoy.filters.http.ratelimit:
+                              "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimitPerRoute
+                              rate_limits:
+                                # A client with IPv6 has a whole /64, and can send each request from another address.
+                                - actions: [{ masked_remote_address: { v6_prefix_mask_len: 64 } }]
+                                - actions:
+                                    - generic_key: { descriptor_key: path, descriptor_value: /login }
+                                    - masked_remote_address: { v6_prefix_mask_len: 64 }
                         - match: { prefix: "/" }
-                          route:
-                            cluster: application
-                            rate_limits:
-                              - actions: [{ masked_remote_address: { v6_prefix_mask_len: 64 } }]
+                          route: { cluster: application }
+                          typed_per_filter_config:
+                            envoy.filters.http.ratelimit:
+                              "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimitPerRoute
+                              rate_limits:
+                                - actions: [{ masked_remote_address: { v6_prefix_mask_len: 64 } }]
                 http_filters:
                   # Envoy itself rejects a client's flood, because everyone else's checks would time out behind it.
                   - name: envoy.filters.http.local_ratelimit

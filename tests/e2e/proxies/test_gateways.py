@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 from urllib.request import urlopen
 
@@ -314,26 +315,28 @@ def test_envoy_requests_over_a_limit_are_allowed_if_a_customer_override_makes_it
     assert "no descriptor" in domain.terms("override", "D/v1/login", "a", "1h=soft")
 
 
-# An Envoy route that gives each value of the `user` header its own LLM token budget. It replaces
-# the last route of the example configuration.
-BUDGET = """- match: { prefix: "/" }
-                          typed_per_filter_config:
-                            envoy.filters.http.ratelimit:
-                              "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimitPerRoute
-                              domain: ai
-                              rate_limits:
-                                - actions: [{ request_headers: { header_name: user, descriptor_key: user, skip_if_absent: true } }]
-                                  hits_addend: { number: 0 }
-                                - actions: [{ request_headers: { header_name: user, descriptor_key: user, skip_if_absent: true } }]
-                                  hits_addend: { format: "%REQ(tokens)%" }
-                                  apply_on_stream_done: true"""  # noqa: E501
+# Gives each value of the `user` header its own LLM token budget.
+BUDGET = """\
+rate_limits:
+  - actions: [{ request_headers: { header_name: user, descriptor_key: user } }]
+    hits_addend: { number: 0 }
+  - actions: [{ request_headers: { header_name: user, descriptor_key: user } }]
+    hits_addend: { format: "%REQ(tokens)%" }
+    apply_on_stream_done: true
+"""
+
+
+def replace_last_limits(domain: str, limits: str) -> tuple[str, str]:
+    """Returns the change that gives the example's last route another domain and `rate_limits`."""
+    last = r" +rate_limits:\n.*\n(?= +http_filters:)"
+    return last, indent(f"domain: {domain}\n{limits}", " " * 30)
 
 
 def test_envoy_returns_429_over_budget_even_if_the_user_header_is_huge_or_not_ascii(
     installed: InstalledCluster, setup: Setup
 ) -> None:
     installed.run("policy", "put", "ai/user", "1000/1h")
-    change = ('- match: { prefix: "/" }', BUDGET)
+    change = replace_last_limits("ai", BUDGET)
     with running(EXAMPLES["envoy"], setup, change) as proxy:
         for user in ("a", "a\xff", "a\tb", "a" * 30_000):
             headers = {"user": user, "tokens": "600"}
