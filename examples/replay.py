@@ -1,8 +1,8 @@
 """Replays a web server's access log through a tallykeep cluster, and prints the counts.
 
-For each line, it checks a rate limit of the client's address, and logs one audit entry. The client
-retries each request on other nodes with the same idempotency key. So the counts are exact, and each
-line is logged once, even if the leader is killed meanwhile.
+For each line, it checks a rate limit of the client's address on the line's date, and logs one audit
+entry. The client retries each request on other nodes with the same idempotency key. So the counts
+are exact, and each line is logged once, even if the leader is killed meanwhile.
 
 Install the client first: pip install clients/python
 """
@@ -28,7 +28,9 @@ async def replay_line(client: AsyncClient, args: argparse.Namespace, number: int
     if fields is None:
         return "malformed"
     address = fields["address"]
-    decision = await client.check(address, args.type, requests=args.requests, window_ms=WINDOW_MS)
+    # The cluster's windows run in the present, so each of the log's days needs its own identifier.
+    visitor = f"{address} {fields['time'].partition(':')[0]}"
+    decision = await client.check(visitor, args.type, requests=args.requests, window_ms=WINDOW_MS)
     if not decision.counted:
         # The client's fallback has decided. A web server would go on, but these counts must be exact.
         raise NoResponseError(f"the cluster did not decide line {number}")

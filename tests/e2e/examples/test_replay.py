@@ -24,12 +24,28 @@ LIMIT = 20
 DAY_MS = 24 * 60 * 60 * 1000
 
 
+def name_visitor(address: str, time: str) -> str:
+    """Returns the identifier under which an address is counted at a time of the access log."""
+    return f"{address} {time[:11]}"
+
+
+def test_access_log_replay_counts_each_day_separately(cluster: InstalledCluster) -> None:
+    times = ["17/May/2015:00:00:00", "17/May/2015:23:59:59", "18/May/2015:00:00:00"]
+    log = "".join(f'192.0.2.1 - - [{time} +0000] "GET / HTTP/1.1" 200 1\n' for time in times)
+    command = [sys.executable, str(ROOT / "examples/replay.py"), "/dev/stdin"]
+    command += ["--requests", "1", "--type", "days"]
+    environment = os.environ | {"TALLYKEEP_URL": cluster.url}
+    stdout = subprocess.check_output(command, env=environment, input=log, text=True)
+    assert stdout.split() == ["allowed", "2", "denied", "1", "malformed", "0"]
+
+
 def test_access_log_replay_counts_and_logs_each_line_once_despite_a_killed_leader(
     cluster: InstalledCluster, stop: Stop
 ) -> None:
     lines = ACCESS_LOG.read_text().splitlines(keepends=True)
     addresses = [line.split()[0] for line in lines]
-    allowed = {address: min(count, LIMIT) for address, count in Counter(addresses).items()}
+    visitors = [name_visitor(line.split()[0], line.partition("[")[2]) for line in lines]
+    allowed = {visitor: min(count, LIMIT) for visitor, count in Counter(visitors).items()}
     total = sum(allowed.values())
     command = [sys.executable, str(ROOT / "examples/replay.py"), "/dev/stdin"]
     command += ["--requests", str(LIMIT), "--concurrency", "16"]
@@ -57,8 +73,9 @@ def test_access_log_replay_counts_and_logs_each_line_once_despite_a_killed_leade
             entries = [json.loads(line) for line in b"".join(parts).splitlines()]
         logged = sorted((entry["details"]["line"], entry["ip"]) for entry in entries)
         assert logged == list(enumerate(addresses, start=1))
-        assert Counter(entry["ip"] for entry in entries if entry["details"]["allowed"]) == allowed
+        served = [entry for entry in entries if entry["details"]["allowed"]]
+        assert Counter(name_visitor(one["ip"], one["details"]["time"]) for one in served) == allowed
         # Compare each address's remaining count, to verify that no check was counted twice.
-        for address, count in allowed.items():
-            decision = client.check(address, "visits", requests=LIMIT, window_ms=DAY_MS, cost=0)
+        for visitor, count in allowed.items():
+            decision = client.check(visitor, "visits", requests=LIMIT, window_ms=DAY_MS, cost=0)
             assert (decision.counted, decision.remaining) == (True, LIMIT - count)
