@@ -20,11 +20,14 @@ WAIT_MS = 20_000
 TIMEOUT_S = 30
 FIRST_PAUSE_S = 0.1
 PAUSE_S_MAX = 60
+LOOPBACK = ("localhost", "127.0.0.1", "::1")
 
 
 def post(url: str, body: bytes, secret: bytes) -> int:
     """Returns the status. Unlike urllib, this never follows a redirect."""
     parts = urlsplit(url)
+    if parts.scheme != "https" and parts.hostname not in LOOPBACK:
+        raise ValueError("a receiver on another machine needs an https URL")
     path = parts._replace(scheme="", netloc="").geturl()
     signature = hmac.digest(secret, body, "sha256").hex()
     headers = {"Content-Type": "application/json", "Signature": signature}

@@ -553,6 +553,15 @@ def test_webhook_forwarder_delivers_every_usage_log_entry_despite_crashes_and_ht
         assert request.headers["signature"] == hmac.digest(b"secret", request.body, "sha256").hex()
 
 
+def test_webhook_forwarder_refuses_plain_http_to_another_machine(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("socket.create_connection", lambda *_: pytest.fail("it has connected"))
+    post = runpy.run_path(str(RECIPES / "webhook.py"))["post"]
+    with pytest.raises(ValueError, match="https"):
+        post("http://receiver.invalid/", b"{}", b"secret")
+
+
 def test_webhook_receiver_processes_a_statement_once_although_a_restored_cluster_repeats_it(
     nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
