@@ -151,7 +151,7 @@ case $suite in
     NGINX=$NGINX pytest_in proxies "$@"
     ;;
   shipper)
-    debian_unpack rsyslog rsyslog libestr0 libfastjson4 || { not_checked "the recipe for rsyslog: the test needs Debian" && exit; }
+    debian_unpack rsyslog rsyslog rsyslog-openssl libestr0 libfastjson4 || { not_checked "the recipe for rsyslog: the test needs Debian" && exit; }
     libraries=$(echo "$tools"/rsyslog/usr/lib/*-linux-gnu)
     RSYSLOGD=$tools/rsyslog/usr/sbin/rsyslogd RSYSLOG_MODDIR=$libraries/rsyslog/ \
       LD_LIBRARY_PATH=$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH} pytest_in shipper "$@"

@@ -7,9 +7,11 @@ import os
 import re
 import signal
 import socket
+import ssl
 import subprocess
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -40,6 +42,26 @@ def cluster() -> Iterator[InstalledCluster]:
         yield cluster
 
 
+def create_tls_server(folder: Path, host: str) -> ssl.SSLContext:
+    """Returns a server's context, and appends its self-signed certificate to ca.crt."""
+    command = (
+        f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={host}"
+    )
+    command += f" -addext subjectAltName=DNS:{host} -keyout {host}.key -out {host}.crt"
+    subprocess.run(command.split(), cwd=folder, check=True)
+    with (folder / "ca.crt").open("a") as trusted:
+        trusted.write((folder / f"{host}.crt").read_text())
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(folder / f"{host}.crt", folder / f"{host}.key")
+    return context
+
+
+def accept(siem: socket.socket, context: ssl.SSLContext) -> ssl.SSLSocket:
+    connection, _ = siem.accept()
+    connection.settimeout(60)
+    return context.wrap_socket(connection, server_side=True)
+
+
 def test_feed_command_logs_the_cause_of_a_configuration_error(
     cluster: InstalledCluster, tmp_path: Path
 ) -> None:
@@ -59,25 +81,29 @@ def test_feed_command_logs_the_cause_of_a_configuration_error(
                 feed.kill()
 
 
-def test_rsyslog_delivers_every_entry_to_the_siem_once(
+def test_rsyslog_delivers_every_entry_once_and_only_to_the_siem_despite_a_new_file(
     cluster: InstalledCluster, tmp_path: Path
 ) -> None:
     def read_with_test_paths(file: Path) -> str:
         return re.sub(r"/var/(log/tallykeep|lib/tallykeep-feed)", str(tmp_path), file.read_text())
 
+    genuine, other = (
+        create_tls_server(tmp_path, f"{name}.example.com") for name in ("siem", "other")
+    )
     with socket.socket() as siem:
         # Bind without listening, so that the SIEM appears to be down at first.
         siem.bind(("127.0.0.1", 0))
         siem.settimeout(60)
         target = f'"127.0.0.1" port="{siem.getsockname()[1]}"'
         config = read_with_test_paths(RECIPE / "tallykeep.conf").replace(
-            '"siem.example.com" port="514"', target
+            '"siem.example.com" port="6514"', target
         )
+        config = config.replace("/etc/ssl/siem-ca.crt", str(tmp_path / "ca.crt"))
         (tmp_path / "rsyslog.conf").write_text(f'global(workDirectory="{tmp_path}")\n{config}')
         rsyslog = [os.environ["RSYSLOGD"], "-n", "-iNONE", "-f", str(tmp_path / "rsyslog.conf")]
-        (script,) = re.findall(
-            r"ExecStart=/bin/sh -c '(.*)'", read_with_test_paths(RECIPE / "tallykeep-feed.service")
-        )
+        service = read_with_test_paths(RECIPE / "tallykeep-feed.service").replace("$$", "$")
+        (script,) = re.findall(r"ExecStart=/bin/sh -c '(.*)'", service)
+        (clean_up,) = re.findall(r"ExecStartPre=(.*)", service)
         (create_token,) = code_spans(PAGE.read_text(), "tallykeep tokens create ")
         (tmp_path / "tallykeep").symlink_to(Path(BINARY).resolve())
         environment = {
@@ -94,11 +120,13 @@ def test_rsyslog_delivers_every_entry_to_the_siem_once(
             sent.append((name, json.loads(logged)["id"], text))
 
         def wait_until_written() -> None:
-            file = tmp_path / "feed.ndjson"
-            wait_for("the file has the last entry", lambda: sent[-1][1] in file.read_text())
+            wait_for(
+                "a file has the last entry",
+                lambda: any(sent[-1][1] in file.read_text() for file in tmp_path.glob("feed-*")),
+            )
 
         with running(*rsyslog):
-            with running("sh", "-c", script, **environment):
+            with running("sh", "-c", script.replace("date", "date -d yesterday"), **environment):
                 log("a", 'two\nlines, "é"')
                 wait_until_written()
                 cluster.signal(1, signal.SIGKILL)
@@ -109,11 +137,14 @@ def test_rsyslog_delivers_every_entry_to_the_siem_once(
                 log("b", "last")
                 wait_until_written()
             last_command = code_blocks(read_with_test_paths(PAGE), "sh")[-1]
-            assert sent[-1][1] in subprocess.check_output(last_command.split(), text=True)
+            assert sent[-1][1] in subprocess.check_output(last_command, shell=True, text=True)
             siem.listen()
-            connection, _ = siem.accept()
-            connection.settimeout(60)
-            with connection, connection.makefile(encoding="utf-8") as lines:
+            with suppress(ssl.SSLError, ConnectionError), accept(siem, other) as impostor:
+                assert impostor.recv(1) == b""
+            with (
+                accept(siem, genuine) as connection,
+                connection.makefile(encoding="utf-8") as lines,
+            ):
                 received = []
                 while len(received) < len(sent):
                     item = json.loads(lines.readline().split(" ", 7)[7])
@@ -121,3 +152,8 @@ def test_rsyslog_delivers_every_entry_to_the_siem_once(
                     if entry["type"] == "t":
                         received.append((item["log"], entry["id"], entry["details"]["text"]))
         assert received == sent
+
+    older, newer = sorted(tmp_path.glob("feed-*"))
+    os.utime(older, (time.time() - 9 * 86_400,) * 2)
+    subprocess.run(clean_up.split(), check=True)
+    assert list(tmp_path.glob("feed-*")) == [newer]
