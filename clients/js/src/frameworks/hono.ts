@@ -18,8 +18,8 @@ export interface HonoRateLimitOptions<E extends Env = any> extends Omit<LimitOpt
    */
   client: Client | ((context: Context<E>) => Client);
   /**
-   * The identifier to count. There is no default, because the header that can be trusted depends on your proxy. On
-   * Cloudflare it is `(c) => networkOf(c.req.header("CF-Connecting-IP"))`.
+   * The identifier to count. There is no default, because each runtime reports the address in its own way. With
+   * the `getConnInfo` of Hono's adapter for yours, it is `(c) => networkOf(getConnInfo(c).remote.address)`.
    */
   identifier: (context: Context<E>) => Identifier;
 }
