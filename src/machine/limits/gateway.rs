@@ -26,14 +26,14 @@ pub struct GatewayChecks {
     pub mode: GatewayMode,
 }
 
-/// How a gateway's request is counted. It is billed exactly if the gateway gets the response `OK`.
+/// How a gateway's request is counted. Except for a report, it is billed exactly if the gateway gets the response `OK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GatewayMode {
     /// The request is counted in all its limits, or denied.
     Check,
     /// Unmetered limits count the request even if it is denied, because the gateway may have served it already.
     StatedCost,
-    /// The request is a charge, and the caller always responds with `OK`.
+    /// The request is a charge, because the gateway has served it.
     Report,
 }
 

@@ -147,7 +147,8 @@ impl Unit {
         }
     }
 
-    fn window_ms(self) -> u64 {
+    /// Returns the unit's length, in which a month has 30 days.
+    pub fn window_ms(self) -> u64 {
         const DAY_MS: u64 = 24 * 60 * 60 * 1000;
         match self {
             Self::Second => 1000,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -16,14 +17,16 @@ import grpc
 import pytest
 
 from examples import BEHIND_OUTER, EXAMPLES, SOURCES, Proxy, Response, Setup, running, send_request
-from tallykeep_testing import BINARY
+from tallykeep_testing import BINARY, ROOT
 from tallykeep_testing.cluster import Cluster, running_cluster
 from tallykeep_testing.http import send
 from tallykeep_testing.installed import InstalledCluster
+from tallykeep_testing.markdown import code_blocks
 from tallykeep_testing.wait import wait_for
 from test_envoy import ENVOY, KUADRANT, KUADRANT_SERVICE, OK, OVER, RLS, descriptor
 
 Client = Callable[..., Response]
+SECOND, HOUR, DAY = 1, 3, 4
 TWO_PER_HOUR = "rate_limit: {unit: hour, requests_per_unit: 2}"
 
 
@@ -62,9 +65,11 @@ class Domain:
         self.file.write_text(f"domain: {self.name}\ndescriptors: [{nodes}]")
         return self.policy("import", str(self.file), *flags, code=code).splitlines()
 
-    def check(self, *descriptors: Any, hits: int = 0, key: str = "") -> Any:
+    def check(self, *descriptors: Any, hits: int = 0, key: str = "", mode: int = 0) -> Any:
         """Calls ShouldRateLimit, and returns its response."""
-        request = RLS.RateLimitRequest(domain=self.name, descriptors=descriptors, hits_addend=hits)
+        request = RLS.RateLimitRequest(
+            domain=self.name, descriptors=descriptors, hits_addend=hits, quota_mode=mode
+        )
         metadata = [("idempotency-key", f'"{key}";ttl=60')] if key else []
         return ENVOY.RateLimitServiceStub(self.channel).ShouldRateLimit(request, metadata=metadata)
 
@@ -82,6 +87,11 @@ def domain(cluster: Cluster, tmp_path: Path) -> Iterator[Domain]:
 def with_cost(cost: int, *entries: tuple[str, str]) -> Any:
     """Returns a descriptor with an explicit cost."""
     return descriptor(*entries, hits_addend={"value": cost})
+
+
+def with_override(requests: int, unit: int, **more: Any) -> Any:
+    """Returns a user's descriptor with a limit override."""
+    return descriptor(("user", "a"), limit={"requests_per_unit": requests, "unit": unit, **more})
 
 
 @pytest.mark.parametrize(("tokens", "served"), [(1200, 1), (600, 2), (300, 4), (2**64 - 1, 1)])
@@ -121,6 +131,58 @@ def test_grpc_call_with_an_idempotency_key_counts_once(domain: Domain) -> None:
     for key, hits, one in [("allowed", 2, user), ("refund", 2, refund)]:
         with pytest.raises(grpc.RpcError, match="FAILED_PRECONDITION"):
             domain.check(one, hits=hits, key=key)
+
+
+def test_quota_mode_is_obeyed_and_echoed_or_else_rejected(domain: Domain) -> None:
+    domain.policy("put", "D/user", "tokens=10/year,metered")
+    user = descriptor(("user", "a"))
+
+    def call(mode: int, hits: int = 0, key: str = "") -> tuple[int, int]:
+        response = domain.check(user, hits=hits, key=key, mode=mode)
+        assert response.quota_mode == mode
+        return response.overall_code, response.statuses[0].limit_remaining
+
+    assert [call(RLS.CHECK), call(RLS.CHECK, 1)] == [(OK, 10)] * 2
+    assert call(RLS.CHECK_AND_CONSUME) == (OK, 9)
+    assert call(RLS.CONSUME, 4) == (OK, 5)
+    for mode, hits in [(RLS.CHECK, 2), (4, 1)]:
+        with pytest.raises(grpc.RpcError, match="quota_mode"):
+            call(mode, hits)
+    assert [call(RLS.CONSUME, 7, key="late") for _ in range(2)] == [(OVER, 0)] * 2
+    assert call(RLS.CHECK) == (OVER, 0)
+    assert json.loads(domain.run("usage", "--type", "D/user", "--format", "ndjson"))["total"] == 12
+
+
+@pytest.mark.parametrize(
+    ("unit", "multiplier", "window_s"), [(SECOND, 30, 30), (SECOND, 600, 600), (DAY, 3, 259_200)]
+)
+def test_limit_override_obeys_its_unit_multiplier(
+    domain: Domain, unit: int, multiplier: int, window_s: int
+) -> None:
+    user = with_override(2, unit, unit_multiplier={"value": multiplier})
+    assert domain.check(user).statuses[0].duration_until_reset.seconds == window_s
+    assert domain.count_allowed(user) == 1
+
+
+@pytest.mark.parametrize("multiplier", [0, 401, 2**32 - 1])
+def test_limit_override_with_an_impossible_window_denies(domain: Domain, multiplier: int) -> None:
+    assert domain.count_allowed(with_override(2, DAY, unit_multiplier={"value": multiplier})) == 0
+
+
+def test_two_windows_of_one_descriptor_both_hold(domain: Domain) -> None:
+    domain.policy("put", "D/team", "100/1s", "3/1h")
+    burst, hourly, team = (
+        with_override(100, SECOND),
+        with_override(3, HOUR),
+        descriptor(("team", "a")),
+    )
+    kuadrant = KUADRANT_SERVICE.RateLimitServiceStub(domain.channel)
+    for one in (burst, hourly, team):
+        kuadrant.Report(RLS.RateLimitRequest(domain=domain.name, descriptors=[one]))
+    assert [domain.check(one).overall_code for one in (burst, hourly, team)] == [OK] * 3
+    time.sleep(1.1)  # The short windows end.
+    assert domain.count_allowed(burst) == 6
+    assert (domain.count_allowed(burst, hourly), domain.count_allowed(team)) == (1, 1)
 
 
 def test_zero_cost_check_of_a_new_identifier_is_denied_when_the_limiter_quota_is_full(
@@ -352,6 +414,62 @@ def test_envoy_returns_429_over_budget_even_if_the_user_header_is_huge_or_not_as
             assert (
                 3000 < int(send_request(proxy.address, headers=free).headers["Retry-After"]) <= 3600
             )
+
+
+@pytest.mark.parametrize(
+    "limits", [["tokens=10000/year,metered"], ["minute=10000/1m", "tokens=0/year,metered,soft"]]
+)
+def test_envoy_recipe_bills_each_served_response_and_no_denied_request(
+    installed: InstalledCluster, setup: Setup, tmp_path: Path, limits: list[str]
+) -> None:
+    (recipe,) = code_blocks((ROOT / "docs/reference/envoy.md").read_text(), "yaml")
+    type, source = f"{tmp_path.name}/masked_remote_address", next(SOURCES)
+    installed.run("policy", "put", type, *limits)
+
+    def read_bill() -> int:
+        usage = installed.run("usage", "--type", type, "--format", "ndjson")
+        return sum(row["total"] for row in map(json.loads, usage.splitlines()))
+
+    with running(EXAMPLES["envoy"], setup, replace_last_limits(tmp_path.name, recipe)) as proxy:
+
+        def generate() -> int:
+            forged = {"X-Tokens": "1"}
+            return send_request(proxy.address, "/tokens/3000", headers=forged, source=source).status
+
+        for total in range(3000, 12_001, 3000):
+            assert generate() == 200
+            wait_for(f"{total} tokens are billed", lambda t=total: read_bill() == t)
+        assert [generate(), generate()] == [429, 429]
+        # Another visitor's report follows any that Envoy has sent for the denied requests.
+        assert send_request(proxy.address, "/tokens/5", source=next(SOURCES)).status == 200
+        wait_for("only served requests are billed", lambda: read_bill() == 12_005)
+
+
+@pytest.mark.parametrize(
+    ("blocked", "visitor", "neighbour"),
+    [
+        ("198.51.100.1", "198.51.100.1", "198.51.100.2"),
+        ("::ffff:198.51.100.3", "198.51.100.3", "198.51.100.4"),
+        ("2001:db8:b::7", "2001:db8:b::ffff:8", "2001:db8:b:1::7"),
+        ("2001:db8:c:1::7", "2001:db8:c:1::8", "2001:db8:c::7"),
+    ],
+)
+def test_block_of_an_address_stops_that_visitor_behind_the_envoy_example(
+    installed: InstalledCluster, setup: Setup, blocked: str, visitor: str, neighbour: str
+) -> None:
+    with running(EXAMPLES["envoy"], setup, *BEHIND_OUTER["envoy"]) as proxy:
+
+        def visit(address: str) -> set[int]:
+            headers = {"X-Forwarded-For": address}
+            paths = ["/", "/login"] * 3
+            return {send_request(proxy.address, path, headers=headers).status for path in paths}
+
+        for command, status in [(["block"], 429), (["remove", "--block"], 200)]:
+            installed.run("terms", *command, EXAMPLES["envoy"].type, blocked)
+            # This read waits until the node has applied the change.
+            for endpoint in installed.endpoints:
+                installed.run("policy", "list", "--endpoint", endpoint)
+            assert (visit(visitor), visit(neighbour)) == ({status}, {200})
 
 
 def test_envoy_example_counts_equivalent_login_urls_against_one_limit_per_client(

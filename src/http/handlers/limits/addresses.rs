@@ -1,7 +1,7 @@
 //! The identifier under which the clients' middleware counts an IP address. Logs show the address itself, so that is what
 //! support blocks or resets.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tallykeep_primitives::bounded::Name;
 
@@ -22,6 +22,14 @@ pub(super) fn find_network(identifier: &str) -> Option<Name> {
         },
     };
     network.parse().ok().filter(|_| network != identifier)
+}
+
+/// Like [`find_network`], but also accepts Envoy's `masked_remote_address` of an IPv4 address, such as `192.0.2.1/32`.
+pub(super) fn find_network_from_envoy(identifier: &str) -> Option<Name> {
+    match identifier.strip_suffix("/32") {
+        Some(address) if address.parse::<Ipv4Addr>().is_ok() => address.parse().ok(),
+        _ => find_network(identifier),
+    }
 }
 
 /// Parses an address that may have a port, brackets or a zone.

@@ -12,6 +12,17 @@ pub(super) struct RateLimitRequest {
     /// The cost for descriptors that specify none. 0 means 1.
     #[prost(uint32, tag = "3")]
     pub hits_addend: u32,
+    #[prost(enumeration = "QuotaMode", tag = "4")]
+    pub quota_mode: i32,
+}
+
+/// `envoy.service.ratelimit.v3.QuotaMode`
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub(super) enum QuotaMode {
+    Default = 0,
+    CheckAndConsume = 1,
+    Check = 2,
+    Consume = 3,
 }
 
 /// `envoy.extensions.common.ratelimit.v3.RateLimitDescriptor`
@@ -21,7 +32,7 @@ pub(super) struct Descriptor {
     pub entries: Vec<Entry>,
     /// A limit that overrides the policy.
     #[prost(message, optional, tag = "2")]
-    pub limit: Option<Limit>,
+    pub limit: Option<LimitOverride>,
     /// The cost. 0 peeks at the limiter without counting.
     #[prost(message, optional, tag = "3")]
     pub hits_addend: Option<u64>,
@@ -39,8 +50,20 @@ pub(super) struct Entry {
     pub value: Vec<u8>,
 }
 
-/// A limit in Envoy's protocol. Represents both `RateLimitResponse.RateLimit` and
-/// `RateLimitDescriptor.RateLimitOverride`, which lacks the `name` field.
+/// `envoy.extensions.common.ratelimit.v3.RateLimitDescriptor.RateLimitOverride`
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(super) struct LimitOverride {
+    #[prost(uint32, tag = "1")]
+    pub requests_per_unit: u32,
+    /// As in [`Limit`].
+    #[prost(int32, tag = "2")]
+    pub unit: i32,
+    /// The number of units in the window, by default 1.
+    #[prost(message, optional, tag = "3")]
+    pub unit_multiplier: Option<u32>,
+}
+
+/// `envoy.service.ratelimit.v3.RateLimitResponse.RateLimit`
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Limit {
     #[prost(uint32, tag = "1")]
@@ -60,6 +83,9 @@ pub(super) struct RateLimitResponse {
     /// One status for each descriptor of the request, in the same order.
     #[prost(message, repeated, tag = "2")]
     pub statuses: Vec<DescriptorStatus>,
+    /// The mode of the request. Envoy treats any other as an error.
+    #[prost(enumeration = "QuotaMode", tag = "8")]
+    pub quota_mode: i32,
 }
 
 /// `envoy.service.ratelimit.v3.RateLimitResponse.Code`

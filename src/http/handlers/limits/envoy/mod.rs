@@ -9,6 +9,7 @@
 
 mod grpc;
 mod messages;
+mod mode;
 mod rules;
 
 use std::sync::OnceLock;
@@ -31,8 +32,8 @@ use tallykeep_runtime::metrics;
 
 pub(crate) use self::grpc::Call;
 use self::messages::{
-    CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, ReserveRequest,
-    ReserveResponse,
+    CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, RateLimitResponse,
+    ReserveRequest, ReserveResponse,
 };
 use self::rules::Rules;
 use crate::base::error;
@@ -57,16 +58,15 @@ pub(crate) async fn should_rate_limit(
     let key = call.body.as_ref().ok().and_then(|body| header.to_key(|| scope.key_scope(), body));
     let subjects = &OnceLock::new();
     let response = grpc::serve_unary(call, |request: RateLimitRequest| async move {
-        let states_cost = |one: &Descriptor| !one.is_negative_hits && one.hits_addend > Some(0);
-        let has_cost = request.hits_addend > 1 || request.descriptors.iter().any(states_cost);
-        let mode = if has_cost { GatewayMode::StatedCost } else { GatewayMode::Check };
+        let quota_mode = request.quota_mode;
+        let (request, mode) = mode::select(request)?;
         let (rules, decisions) = decide_request(api, scope, key, &request, mode).await?;
         subjects.get_or_init(|| {
             let mut subjects = api.tail.capture_subjects(rules.checks().map(Some));
             tail::record_decisions(&mut subjects, &decisions);
             subjects
         });
-        Ok(rules.to_response(&decisions))
+        Ok(RateLimitResponse { quota_mode, ..rules.to_response(&decisions) })
     });
     let response = response.await;
     tail::attach_subjects(subjects.get().into_iter().flatten().cloned(), response)
@@ -220,7 +220,7 @@ fn request_with_cost(
         descriptor.hits_addend = Some(amount);
         descriptor.is_negative_hits = false;
     }
-    RateLimitRequest { domain, descriptors, hits_addend: 0 }
+    RateLimitRequest { domain, descriptors, ..RateLimitRequest::default() }
 }
 
 /// Applies the request's refunds, then counts and decides it.

@@ -6,16 +6,18 @@ use tallykeep_machine::limits::limiter;
 use tallykeep_machine::{
     Check, CheckLimits, Decision, LimitDecision, NamespaceId, Operation, Refund, RefundScope, View,
 };
-use tallykeep_primitives::bounds::REQUESTS_MAX;
+use tallykeep_primitives::bounds::{REQUESTS_MAX, WINDOW_MS_MAX};
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::descriptor::{self, DescriptorType, PolicyMatch, Unit};
 use tallykeep_primitives::limit::{self, Limits};
 
 use super::messages::{
-    Code, Descriptor, DescriptorStatus, Duration, Limit, RateLimitRequest, RateLimitResponse,
+    Code, Descriptor, DescriptorStatus, Duration, Limit, LimitOverride, RateLimitRequest,
+    RateLimitResponse,
 };
 use crate::context::scope::ObjectScope;
 use crate::context::trees::TreeCache;
+use crate::handlers::limits::addresses;
 
 /// The wait that is reported if waiting cannot help, which Envoy's protocol cannot express. A grant or an operator may
 /// end the denial at any moment.
@@ -48,7 +50,7 @@ impl Rules {
         rules_max: usize,
         now_ms: u64,
     ) -> io::Result<Option<Self>> {
-        let RateLimitRequest { domain, descriptors, hits_addend } = request;
+        let RateLimitRequest { domain, descriptors, hits_addend, .. } = request;
         let namespace = scope.namespace.id();
         let tree = trees.get_or_build(view, namespace)?;
         let mut all = Vec::with_capacity(descriptors.len());
@@ -81,6 +83,7 @@ impl Rules {
                 ));
             } else {
                 for found in tree.find(domain, &entries) {
+                    rules.extend(find_address_block(view, scope, &found, now_ms)?);
                     if let Some(applied) = load_effective_rule(view, namespace, &found, now_ms)? {
                         let source = CheckLimits::Policy(found.type_.to_owned());
                         rules.push(rule(found.type_, found.identifier, source, &applied));
@@ -137,17 +140,51 @@ impl Rules {
                 None => DescriptorStatus { code: response_code(true), ..Default::default() },
             }
         });
-        RateLimitResponse { statuses: statuses.collect(), overall_code: response_code(is_allowed) }
+        let overall_code = response_code(is_allowed);
+        RateLimitResponse { statuses: statuses.collect(), overall_code, ..Default::default() }
     }
 }
 
 /// Returns the descriptor's limit override, if any. An override with an unknown unit is ignored.
 fn limit_override(descriptor: &Descriptor) -> Option<Limits> {
-    let Limit { requests_per_unit, unit, .. } = descriptor.limit.as_ref()?;
-    let mut limit = Unit::from_number(*unit)?.to_limit((*requests_per_unit).into());
+    let LimitOverride { requests_per_unit, unit, unit_multiplier } = descriptor.limit?;
+    let unit = Unit::from_number(unit)?;
+    let requests = requests_per_unit.into();
+    let mut limit = match unit_multiplier.unwrap_or(1) {
+        1 => unit.to_limit(requests),
+        units => match unit.window_ms().saturating_mul(units.into()) {
+            window_ms @ 1..=WINDOW_MS_MAX => limit::Limit::new(requests, window_ms),
+            // A request that cannot be counted is over the limit.
+            _ => unit.to_limit(0),
+        },
+    };
     // An unnamed limit would use the window of the Durable Objects guide, which a request with a shorter unit resets.
     limit.name = Some("override".to_owned());
     Some(limit.into())
+}
+
+/// If an operator has blocked the address that Envoy spells as `found.identifier`, returns a rule that denies the request.
+///
+/// The rule only peeks, so it counts nothing under the other spelling if the block has ended in the meantime.
+fn find_address_block(
+    view: &dyn View,
+    scope: &ObjectScope,
+    found: &PolicyMatch,
+    now_ms: u64,
+) -> io::Result<Option<Rule>> {
+    let Some(network) = addresses::find_network_from_envoy(&found.identifier) else {
+        return Ok(None);
+    };
+    let rule = limiter::Rule::load(view, scope.namespace.id(), found.type_, &network, now_ms)?;
+    Ok(rule.filter(limiter::Rule::is_blocked).map(|_| {
+        let check = Check {
+            object: scope.limiter(Some(found.type_), &network),
+            identifier: network.into(),
+            cost: Cost::new(0),
+            limits: CheckLimits::Policy(found.type_.to_owned()),
+        };
+        Rule { check, refund: 0, limits: Vec::new(), is_metered: false }
+    }))
 }
 
 /// Returns the rule of a policy for an identifier, or `None` if it has neither limits nor a block.

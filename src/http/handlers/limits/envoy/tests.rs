@@ -5,7 +5,7 @@ use prost::Message;
 
 use tallykeep_primitives::descriptor::Unit;
 
-use super::messages::{Entry, Limit};
+use super::messages::{Entry, LimitOverride};
 use super::*;
 use crate::tests::{header, send_request};
 
@@ -23,11 +23,13 @@ fn grpc_frame(message: &impl Message) -> Vec<u8> {
 #[tokio::test]
 async fn envoy_service_is_unavailable_without_a_leader_and_rejects_malformed_messages() {
     let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
-    let limit = Limit { requests_per_unit: 1, unit: Unit::Second as i32, name: String::new() };
-    let limited = Descriptor { limit: Some(limit.clone()), ..descriptor(&[("a", "b")]) };
-    let unknown = Descriptor { limit: Some(Limit { unit: 99, ..limit }), ..limited.clone() };
+    let limit =
+        LimitOverride { requests_per_unit: 1, unit: Unit::Second as i32, unit_multiplier: None };
+    let limited = Descriptor { limit: Some(limit), ..descriptor(&[("a", "b")]) };
+    let unknown =
+        Descriptor { limit: Some(LimitOverride { unit: 99, ..limit }), ..limited.clone() };
     let request =
-        |descriptors| RateLimitRequest { domain: "d".into(), descriptors, hits_addend: 0 };
+        |descriptors| RateLimitRequest { domain: "d".into(), descriptors, ..Default::default() };
     let cases = [
         (grpc_frame(&request(vec![limited])), "14"),
         (grpc_frame(&request(vec![descriptor(&[("a", "b")])])), "14"),
