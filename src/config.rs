@@ -99,12 +99,12 @@ pub struct Settings {
     pub environment: Option<String>,
     /// How long audit entries are kept. Older entries are deleted. This is a [setting of the
     /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the value in this file is used only
-    /// when the cluster is created.
+    /// when the cluster is created. Later, a longer value [pauses the expiry](../operations/retention.md#if-a-file-asks-for-more).
     #[schemars(extend("default" = Millis(RETENTION_MS_DEFAULT)))]
     #[schemars(range(min = RETENTION_MS_MIN, max = RETENTION_MS_MAX))]
     pub retention: Option<Millis>,
     /// Lock the retention, so that it can only be lengthened. No command undoes this, except restoring a backup from
-    /// before the lock. Like `retention`, this value is used only when the cluster is created.
+    /// before the lock. This value is used only when the cluster is created.
     #[schemars(extend("default" = false))]
     pub retention_locked: Option<bool>,
     /// Maximum size of the Raft log before the node creates a snapshot and deletes the older entries. Each node uses a
@@ -188,7 +188,8 @@ pub struct Settings {
     pub tls: TlsSettings,
     /// With this table, an audit entry expires only after the archive stores an intact copy. It is a [setting of the
     /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the value in this file is used only
-    /// when the cluster is created. If the archive is a directory, all nodes must share it.
+    /// when the cluster is created. Added later, it [pauses the expiry](../operations/retention.md#if-a-file-asks-for-more).
+    /// If the archive is a directory, all nodes must share it.
     pub archive: Option<ArchiveSettings>,
     /// With this table, the node creates [scheduled backups](../operations/backup.md#scheduled-backups). Use the same
     /// table on all nodes.

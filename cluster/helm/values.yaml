@@ -26,6 +26,7 @@ tls:
 operatorSha256: []
 
 # Any setting of docs/reference/settings.md, except those that follow from the other values.
+# After the installation, change `retention` and `archive` with `tallykeep settings set`.
 settings:
   # A pod waits this long for clients to leave their idle connections. With less, updates are faster, but a request can
   # fail if it is sent just as its connection is closed.

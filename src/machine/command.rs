@@ -3,7 +3,7 @@
 //! A [`Batch`] is one log entry. A [`Group`] contains the commands that one node sent together, unchanged. The leader
 //! adds the timestamp and random bytes to the batch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use super::SteadyMs;
 use super::audit::archive::ArchiveReport;
 use super::audit::fields::IndexedFields;
 use super::audit::legal_hold::LegalHold;
+use super::cluster::demands::{Demand, DemandReport};
 use super::cluster::settings::{Seed, Settings};
 use super::cluster::token::{NewToken, TokenClaim, TokenId};
 use super::limits::domain::SetDomains;
@@ -110,6 +111,17 @@ pub enum Command {
     },
     /// Cancels checks of an earlier or a delayed [`Self::Several`]. Valid only in a session.
     Cancel(Box<Cancellation>),
+    /// Reports what the members' configuration files demand for audit entries. Valid only outside a session.
+    ReportDemands(DemandReport),
+    /// Like [`Self::Configure`], and lets entries expire despite some demands of the members' files.
+    ConfigureAndOverrule {
+        /// The new settings.
+        settings: Settings,
+        /// The expected revision of the stored settings; `None` skips the comparison.
+        revision: Option<u64>,
+        /// The demands against which the operator has decided.
+        overruled: BTreeSet<Demand>,
+    },
 }
 
 /// A request to undo checks (`POST /check/cancel` and `POST /check/batch/cancel`).

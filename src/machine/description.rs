@@ -137,6 +137,7 @@ impl Command {
             | Self::Tick
             | Self::Configure { .. }
             | Self::StartClock { .. } => (1, &[]),
+            Self::ReportDemands(_) | Self::ConfigureAndOverrule { .. } => (SINCE_0_7, &[]),
         }
     }
 

@@ -40,7 +40,7 @@ mod table;
 mod tests;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -49,6 +49,7 @@ pub use audit::entry::{daily_shard, day_name, entry_id, parse_day, utc_day};
 pub use audit::fields::{Field, IndexedFields};
 pub use audit::legal_hold::{LegalHold, LegalHolds};
 pub use cluster::clock::Clock;
+pub use cluster::demands::{Demand, DemandReport, Demands};
 pub use cluster::quota::{NamespaceSize, Quota, Quotas};
 pub use cluster::settings::*;
 pub use cluster::steady::SteadyMs;
@@ -491,11 +492,17 @@ fn apply_session_group(
         }
         Command::Cancel(cancelled) => cancellation::cancel(tx, idempotency, cancelled),
         Command::Seed(seed) => settings::apply_seed(tx, seed),
-        Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
+        Command::Configure { settings, revision } => {
+            settings::configure(tx, settings, *revision, &BTreeSet::new())
+        }
+        Command::ConfigureAndOverrule { settings, revision, overruled } => {
+            settings::configure(tx, settings, *revision, overruled)
+        }
         Command::OpenSession { .. }
         | Command::Tick
         | Command::Raise { .. }
-        | Command::StartClock { .. } => Err(Rejection::Misplaced.into()),
+        | Command::StartClock { .. }
+        | Command::ReportDemands(_) => Err(Rejection::Misplaced.into()),
     });
     let outcomes = results.map(into_outcome).collect::<io::Result<Vec<_>>>()?;
     tx.registers.erasures.track_unstored_entries(commands, &outcomes);
@@ -526,13 +533,19 @@ fn apply_system_command(
             tick(tx, idempotency)
         }
         Command::Seed(seed) => settings::apply_seed(tx, seed),
-        Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
+        Command::Configure { settings, revision } => {
+            settings::configure(tx, settings, *revision, &BTreeSet::new())
+        }
+        Command::ConfigureAndOverrule { settings, revision, overruled } => {
+            settings::configure(tx, settings, *revision, overruled)
+        }
         Command::StartClock { at_ms, incarnation } => {
             let to_ms = tx.now_ms().max(*at_ms);
             billing::detect_restore(tx, *incarnation, to_ms)?;
             clock::set(tx, to_ms)
         }
         Command::Raise { version } => version::raise(tx, *version),
+        Command::ReportDemands(report) => settings::apply_demand_report(tx, report),
         Command::One(_) | Command::Several { .. } | Command::Cancel(_) => {
             Err(Rejection::Misplaced.into())
         }
@@ -574,12 +587,13 @@ pub fn next_tick_ms(view: &dyn View, until_ms: SteadyMs) -> io::Result<Option<St
     let window =
         first_steady(keys::alarm_range_from(keys::SteadyAlarm::Window, &window_cursor, until_ms))?;
     // Shard alarms are dates. If an archive is configured, ticks do not handle them.
-    let SettingsRecord { settings, awaited, .. } = SettingsRecord::load(view)?;
+    let record = SettingsRecord::load(view)?;
+    let settings = &record.settings;
     let confirmed_ms = clock.to_confirmed_ms(until_ms);
     let when_confirmed =
         |at_ms: u64| clock.to_steady_ms(at_ms.saturating_add(clock.unconfirmed_ms));
     let shard = |kind, kept_ms: u64| -> io::Result<Option<SteadyMs>> {
-        if settings.archive.is_some() || !awaited.is_empty() {
+        if settings.archive.is_some() || record.is_expiry_paused() {
             return Ok(None);
         }
         let oldest_ms = first(keys::alarm_range(kind, 0, confirmed_ms.saturating_sub(kept_ms)))?;

@@ -55,7 +55,8 @@ impl NodeFile {
             file.policies.clear();
         }
         let seed = Seed { node: node.id(), incarnation, voters, file };
-        (record.with_seed(&seed) != record).then(|| Command::Seed(Box::new(seed)))
+        let version = node.progress().borrow().version;
+        (record.with_seed(&seed, version) != record).then(|| Command::Seed(Box::new(seed)))
     }
 
     /// Returns an error message if the cluster cannot apply this node's settings until it switches to a newer version.
@@ -74,7 +75,7 @@ impl NodeFile {
         let why = match record.is_initializing() {
             true => "have not started in this cluster",
             false => {
-                "have not started since the restore or recovery, or their files keep more than the cluster"
+                "have not started since the restore or recovery, or their files are stricter than the backup"
             }
         };
         if !record.awaited.is_empty() {
@@ -200,6 +201,7 @@ pub(super) async fn sync_settings(proposer: Proposer) {
         let outvoted = outvoted.filter(|why| why != NOT_AGREED);
         let advised = |one| format!("{one}: edit the file, or see `tallykeep settings set --help`");
         let differences = file.setting_mismatches(&record).into_iter().map(advised);
+        let differences = differences.chain(proposer.describe_disputes().unwrap_or_default());
         let differences: Vec<_> =
             differences.chain(file.binding_warnings(&record)).chain(outvoted).collect();
         for difference in differences.iter().filter(|one| !logged.contains(*one)) {

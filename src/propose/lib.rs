@@ -21,6 +21,7 @@ mod admission;
 pub mod bounds;
 mod callers;
 pub mod calls;
+mod demands;
 mod file;
 mod forward;
 mod groups;
@@ -32,7 +33,7 @@ mod top_k;
 mod version;
 mod window;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,12 +49,12 @@ pub use observe::CheckCounts;
 pub use top_k::{Denials, LimiterDenials};
 
 use tallykeep_machine::{
-    Command, IdempotencyKey, NamespaceId, NewEntry, ObjectRef, Operation, OperationResult, Outcome,
-    Settings, SettingsRecord,
+    Command, Demand, Demands, ExplicitSettings, IdempotencyKey, NamespaceId, NewEntry, ObjectRef,
+    Operation, OperationResult, Outcome, SINCE_0_7, Settings, SettingsRecord,
 };
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Code, Error, Result};
-use tallykeep_raft::Node;
+use tallykeep_raft::{Node, StatedRetention};
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::gauges;
 use tallykeep_runtime::task_monitor::Tasks;
@@ -63,6 +64,7 @@ use crate::bounds::{
     BULK_BYTES_MIN, BULK_GROUP_BYTES_MAX, COMMAND_BYTES_MAX, DEADLINE_MARGIN, GROUP_BYTES_MAX,
 };
 use callers::Reply;
+use demands::DemandReporter;
 use groups::{Queue, QueueSender};
 use quota_warnings::QuotaWarnings;
 use top_k::TopK;
@@ -92,6 +94,7 @@ impl Pending {
 pub struct Proposer {
     node: Node,
     file: Arc<NodeFile>,
+    demands: Arc<DemandReporter>,
     /// Whether this node's bindings matched the cluster's bindings when they were last compared.
     bindings_agree: Arc<AtomicBool>,
     /// The limiters with the most denials.
@@ -164,11 +167,39 @@ impl Proposer {
 
     /// Replaces the cluster's settings if their current revision is `revision`, and otherwise returns a rejection as
     /// the outcome. Works even if the disks are too full for client writes, because a shorter retention frees space.
+    /// The `overruled` demands then no longer pause the expiry.
     ///
     /// # Errors
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
-    pub async fn replace_settings(&self, settings: Settings, revision: u64) -> Result<Outcome> {
-        self.propose(Command::Configure { settings, revision: Some(revision) }).await
+    pub async fn replace_settings(
+        &self,
+        settings: Settings,
+        revision: u64,
+        overruled: BTreeSet<Demand>,
+    ) -> Result<Outcome> {
+        let revision = Some(revision);
+        if overruled.is_empty() || self.require_version(SINCE_0_7).await.is_err() {
+            return self.propose(Command::Configure { settings, revision }).await;
+        }
+        self.propose(Command::ConfigureAndOverrule { settings, revision, overruled }).await
+    }
+
+    /// Returns the demands in `record`, with the changes of the members' files that the leader has yet to report.
+    pub fn find_demands(&self, record: &SettingsRecord) -> Demands {
+        demands::find_current(&self.node, record)
+    }
+
+    /// On the leader, reports any change in the demands of the members' files. Returns true if an expiry may now be proposed.
+    pub async fn report_demands(&self) -> bool {
+        self.demands.report().await
+    }
+
+    /// Describes each demand of a member's file that is neither met nor overruled, with the commands that settle it.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn describe_disputes(&self) -> io::Result<Vec<String>> {
+        demands::describe_disputes(&self.node)
     }
 
     /// Proposes the cluster settings from this node's configuration files, unless that would change nothing.
@@ -326,6 +357,8 @@ pub struct Proposals {
 /// Starts a node's proposal pipeline: its queues, and the tasks that propose ticks, enable newer command versions, and
 /// submit the initial settings from `file`.
 pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
+    let ExplicitSettings { retention_ms, archive, .. } = file.settings.stated.clone();
+    node.publish_stated_retention(StatedRetention { retention_ms, archive });
     let file = Arc::new(file);
     let mut tasks = node.essential_tasks().new_task_set();
     let leader = LeaderQueue::start(node.clone(), &mut tasks);
@@ -338,7 +371,8 @@ pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
     tasks.spawn("proposals", groups::send_groups(node.clone(), forwarder.clone(), waiting));
     tasks.spawn("bulk proposals", groups::send_groups(node.clone(), forwarder, bulk));
     tasks.spawn("clock", ticker::keep_clock_started(node.clone(), leader.clone()));
-    tasks.spawn("alarms", ticker::propose_ticks(node.clone(), leader.clone()));
+    let demands = Arc::new(DemandReporter::new(node.clone(), leader.clone()));
+    tasks.spawn("alarms", ticker::propose_ticks(node.clone(), leader.clone(), demands.clone()));
     tasks.spawn("version", version::upgrade_command_version(node.clone(), leader.clone()));
     let quota_warnings = Arc::new(QuotaWarnings::default());
     let warnings = quota_warnings.clone();
@@ -348,7 +382,8 @@ pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
     });
     let node = node.clone();
     let bindings_agree = Arc::default();
-    let proposer = Proposer { node, file, bindings_agree, top, quota_warnings, queue, bulk_queue };
+    let proposer =
+        Proposer { node, file, demands, bindings_agree, top, quota_warnings, queue, bulk_queue };
     tasks.spawn("settings", file::sync_settings(proposer.clone()));
     Proposals { proposer, leader, tasks }
 }

@@ -1,5 +1,6 @@
 //! Proposes a tick whenever an alarm is due, while this node leads. A tick removes expired data.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
@@ -8,6 +9,7 @@ use tallykeep_machine::{Command, Group, GroupOutcome, Outcome, SteadyMs, next_ti
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::metrics::metrics;
 
+use super::demands::DemandReporter;
 use super::file;
 use super::leader::LeaderQueue;
 
@@ -46,7 +48,7 @@ pub(super) async fn keep_clock_started(node: Node, leader: LeaderQueue) {
 }
 
 /// Proposes a tick whenever data is due to expire, while this node is the leader. Runs until dropped.
-pub(super) async fn propose_ticks(node: Node, leader: LeaderQueue) {
+pub(super) async fn propose_ticks(node: Node, leader: LeaderQueue, demands: Arc<DemandReporter>) {
     // A new cluster has no time yet. If this fails, the node is stopping.
     let _ = node.progress().wait_for(|progress| progress.steady_ms > SteadyMs::ZERO).await;
     let mut latest_ms = node.steady_ms() + TICK_INTERVAL_MS_MAX;
@@ -54,6 +56,7 @@ pub(super) async fn propose_ticks(node: Node, leader: LeaderQueue) {
     loop {
         if !matches!(node.leadership(), Leadership::Local { .. })
             || !file::has_initial_settings(&node)
+            || !demands.report().await
         {
             sleep(POLL_INTERVAL).await;
             continue;

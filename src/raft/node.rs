@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,7 +44,7 @@ use super::membership::join::{
 };
 use super::membership::members::Members;
 use super::membership::metadata::Metadata;
-use super::membership::peers::Peers;
+use super::membership::peers::{Peers, StatedRetention};
 use super::records::VOTE;
 use super::recovery::history::History;
 use super::recovery::reconcile::reconcile_stores;
@@ -117,6 +117,7 @@ pub(crate) struct Inner {
     pub(super) removed: watch::Receiver<BTreeSet<u64>>,
     /// The members whose claims of a takeover this node ignores, because an operator has removed the marker.
     pub(super) overruled: Mutex<BTreeSet<u64>>,
+    pub(super) stated_retention: OnceLock<StatedRetention>,
     listener: EventListener,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) timekeeper: Mutex<Timekeeper>,
@@ -228,6 +229,7 @@ impl Node {
                 token_changes,
                 removed,
                 overruled,
+                stated_retention: OnceLock::new(),
                 listener,
                 clock,
                 timekeeper: Mutex::default(),

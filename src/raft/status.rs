@@ -12,7 +12,7 @@ use tallykeep_machine::VERSION_SERVED_MIN;
 use super::consensus::apply::Progress;
 use super::membership::join::{JoinState, PeerRecord};
 use super::membership::members::Members;
-use super::membership::peers::Status;
+use super::membership::peers::{StatedRetention, Status};
 use super::node::{Inner, Node};
 
 impl Node {
@@ -29,6 +29,21 @@ impl Node {
     /// Returns the members whose takeover an operator has overruled, and that do not follow again yet.
     pub fn overruled_ids(&self) -> Vec<u64> {
         self.inner.overruled.lock().iter().copied().collect()
+    }
+
+    /// Adds the retention in this node's file to its status. Only the first call has an effect.
+    pub fn publish_stated_retention(&self, stated: StatedRetention) {
+        let _ = self.inner.stated_retention.set(stated);
+    }
+
+    /// Returns the retention in each member's file, or `None` for a member that does not respond with one.
+    pub fn list_stated_retentions(&self) -> BTreeMap<u64, Option<StatedRetention>> {
+        let mut reachable = self.inner.peers.reachable_statuses();
+        let mut find = |id| match id == self.id() {
+            true => self.inner.stated_retention.get().cloned(),
+            false => reachable.remove(&id)?.stated_retention,
+        };
+        self.members().into_iter().map(|id| (id, find(id))).collect()
     }
 
     /// Returns the newest command version that all nodes support, or `None` if any node's version is unknown.
@@ -138,6 +153,7 @@ impl Inner {
             watermark: self.watermark(),
             memory: PeerRecord::default(),
             took_over,
+            stated_retention: self.stated_retention.get().cloned(),
         }
     }
 

@@ -69,6 +69,9 @@ pub fn run(command: Command) -> Result<(), Error> {
             } else {
                 let mut text =
                     format!("# {} is valid. All settings:\n\n{in_force}", file.display());
+                if settings.retention.is_some() || settings.archive.is_some() {
+                    text += "\n# an existing cluster keeps its retention and archive: change them with `tallykeep settings set`\n";
+                }
                 for certificate in certificates {
                     let expiry = certificate.expiry();
                     // The node renews the certificates that it issues, so only their CA's expiry matters.

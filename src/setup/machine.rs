@@ -197,7 +197,8 @@ impl Machine {
         let own = toml::to_string(&Own { id, data: &self.data, listen }).map_err(setting_error)?;
         let nodes = toml::to_string(&Nodes { nodes }).map_err(setting_error)?;
         let text = format!(
-            "# This node's settings: `tallykeep config settings` describes all. Restart the node after a change.\n\n\
+            "# This node's settings: `tallykeep config settings` describes all. Restart the node after a change.\n\
+             # The retention and the archive belong to the cluster: change them with `tallykeep settings set`.\n\n\
              {own}{shared}\n\
              # This node's addresses, and where it first looks for others. The list needs no change when members do.\n\
              {nodes}"

@@ -340,6 +340,7 @@ fn messages() -> Vec<Seed> {
         reported_addresses: members(),
         release: "0.6.0".to_owned(),
         took_over: false,
+        stated_retention: None,
         version_max: 3,
         join: JoinReport {
             folder: 0xa5,

@@ -92,6 +92,7 @@ finding_kinds! {
     BackupBroken = "backup_broken", Warning, "check the storage, and back up by hand";
     BackupOld = "backup_old", Critical, "back up by hand until the schedule works";
     SettingsDiffer = "settings_differ", Warning, "compare the file with `tallykeep settings`";
+    RetentionDisputed = "retention_disputed", Critical, "decide before the disks fill up";
     QuotaNear = "quota_near", Warning, "find the client that causes the growth, or raise the quota";
     QuotaReached = "quota_reached", Critical, "raise the quota";
     CeilingNear = "ceiling_near", Warning, "remove what is no longer needed";

@@ -68,7 +68,9 @@ impl Archiver {
             self.ledger_files.checked = archived;
         }
         let mut next_ms = Some(task.alarm_ms);
-        while let Some(alarm_ms) = next_ms {
+        while let Some(alarm_ms) = next_ms
+            && self.proposer.report_demands().await
+        {
             let object = object.clone();
             let step = ArchiveStep::Expire { object, shard: shard.number, alarm_ms, until };
             next_ms = match self.propose_progress(step).await? {

@@ -2,6 +2,7 @@
 
 pub(crate) mod cancellation;
 pub(crate) mod clock;
+pub(crate) mod demands;
 pub mod idempotency;
 pub mod quota;
 pub mod session;

@@ -1,14 +1,14 @@
 //! The settings of the cluster: retention, archive, idempotency keys and quotas. They are replicated, so every replica
 //! stores, expires and rejects the same data.
 //!
-//! The configuration files of a new cluster's nodes seed the settings ([`Seed`]). Afterwards only
-//! [`crate::Command::Configure`] changes them.
+//! The configuration files of a new cluster's nodes seed the settings ([`Seed`]). Afterwards only an operator changes
+//! them, and a file can only pause the expiry ([`Demands`]).
 //!
 //! Invariants:
 //! - In a new cluster, no audit entry expires until every node has sent the settings from its file. The result does not
 //!   depend on the order of the seeds, and so not on which node leads.
-//! - A cluster that is restored from a backup, or recovered from one surviving node, keeps its settings. If a node's
-//!   file would retain more, no audit entry expires until an operator has decided.
+//! - A cluster that is restored from a backup, or recovered from one surviving node, keeps its settings. No audit entry
+//!   expires until every voter has sent the settings from its file.
 //! - A locked retention stays locked, and can only grow.
 //! - An entry counts as archived only in the currently configured archive.
 
@@ -17,8 +17,10 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::binary_layout;
 use tallykeep_primitives::duration::DAY_MS;
 
+use super::demands::{Demand, DemandReport, Demands};
 use super::quota::{Quota, Quotas};
 use crate::audit::{archive, ledger};
 use crate::command::SetPolicy;
@@ -31,7 +33,7 @@ use crate::limits::{billing, policy, usage_log};
 use crate::object::NamespaceId;
 use crate::outcome::{Event, Outcome, Rejection};
 use crate::table::{Table, View, read};
-use crate::{Transaction, keys};
+use crate::{SINCE_0_7, Transaction, keys};
 
 /// The current settings of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,16 +127,16 @@ pub struct Cutoffs {
 }
 
 impl Cutoffs {
-    /// Computes the cutoffs at the Unix time `now_ms`. Nothing is due while the cluster waits for a node's
-    /// configuration file.
+    /// Computes the cutoffs at the Unix time `now_ms`. Nothing is due while the expiry is paused.
     ///
     /// # Errors
     /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View, now_ms: u64) -> io::Result<Self> {
-        let SettingsRecord { settings, awaited, .. } = SettingsRecord::load(view)?;
-        if !awaited.is_empty() {
+        let record = SettingsRecord::load(view)?;
+        if record.is_expiry_paused() {
             return Ok(Self::default());
         }
+        let settings = record.settings;
         let logs_ms = settings.cutoff_ms(now_ms);
         let usage = Settings { retention_ms: settings.usage_retention_ms, ..settings };
         Ok(Self { logs_ms, usage_ms: usage.cutoff_ms(now_ms) })
@@ -174,12 +176,13 @@ pub struct ExplicitQuota {
 }
 
 impl ExplicitSettings {
-    /// Returns true if the file protects audit entries more than `settings` do: by a longer retention, a lock or an
-    /// archive.
-    fn retains_more_than(&self, settings: &Settings) -> bool {
-        self.retention_ms.is_some_and(|ms| ms > settings.retention_ms)
-            || (self.retention_locked == Some(true) && !settings.retention_locked)
-            || (self.archive.is_some() && settings.archive.is_none())
+    /// Returns true if a cluster that was restored with `settings` must keep waiting for this file. A missing lock suggests
+    /// that the backup predates the final retention. From [`SINCE_0_7`] on, [`Demands`] cover the other two cases.
+    fn contradicts_restore(&self, settings: &Settings, version: u8) -> bool {
+        let retains_more = self.retention_ms.is_some_and(|ms| ms > settings.retention_ms)
+            || (self.archive.is_some() && settings.archive.is_none());
+        (self.retention_locked == Some(true) && !settings.retention_locked)
+            || (retains_more && version < SINCE_0_7)
     }
 
     /// Returns `quota`, overridden by the file's explicit limits for the namespace.
@@ -225,6 +228,7 @@ pub struct Seed {
 /// The stored cluster settings, with their revision and the progress of initializing them from the nodes' configuration
 /// files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct SettingsRecord {
     /// The current settings.
     pub settings: Settings,
@@ -241,7 +245,14 @@ pub struct SettingsRecord {
     pub bindings: BTreeMap<u64, BindingKeys>,
     /// For each name, the last binding on which a majority of the voters agreed.
     pub agreed_bindings: BindingKeys,
+    /// What the members' files demand for audit entries; `None` until the first report or overruling.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub demands: Option<Demands>,
 }
+
+binary_layout!(SettingsRecord {
+    settings, revision, incarnation + demands, awaited, files, bindings, agreed_bindings,
+});
 
 impl SettingsRecord {
     /// Reads the settings record.
@@ -252,8 +263,13 @@ impl SettingsRecord {
         Ok(read(view, Table::Register, keys::SETTINGS)?.unwrap_or_default())
     }
 
-    /// Returns the age at which audit entries currently expire, in ms; `u64::MAX` while the cluster waits for a node's
-    /// file.
+    /// Returns true if no entry may expire, because a node's file is unknown or demands more than the settings give.
+    pub fn is_expiry_paused(&self) -> bool {
+        let pauses = |it: &Demands| it.is_member_awaited || it.has_dispute(&self.settings);
+        !self.awaited.is_empty() || self.demands.as_ref().is_some_and(pauses)
+    }
+
+    /// Returns the retention of audit entries, in ms; `u64::MAX` while a new or restored cluster waits for a node's file.
     pub fn effective_retention_ms(&self) -> u64 {
         if self.awaited.is_empty() { self.settings.retention_ms } else { u64::MAX }
     }
@@ -277,15 +293,17 @@ impl SettingsRecord {
     }
 
     /// Returns the record that results from applying a node's report of its configuration files, without updating the
-    /// revision.
+    /// revision. `version` is the cluster's command version.
     #[must_use]
-    pub fn with_seed(&self, seed: &Seed) -> Self {
+    pub fn with_seed(&self, seed: &Seed, version: u8) -> Self {
         let Seed { node, incarnation, voters, file } = seed;
         let mut after = self.clone();
         if self.incarnation != Some(*incarnation) {
             after.incarnation = Some(*incarnation);
             after.awaited = voters.clone();
             after.bindings.clear();
+            // The operator may have changed their mind since the backup.
+            after.demands = None;
         }
         after.bindings.insert(*node, file.bindings.clone());
         after.bindings.retain(|node, _| voters.contains(node));
@@ -297,13 +315,13 @@ impl SettingsRecord {
         }
         if self.is_initializing() {
             // A removed node never sends its file, so it is not awaited. After a restore it stays awaited until an
-            // operator decides, because its file retained more.
+            // operator decides, because its file contradicted the backup.
             after.awaited.retain(|node| voters.contains(node));
             if after.awaited.remove(node) || self.revision == 0 {
                 after.files.insert(*node, file.stated.clone());
             }
             merge_file_settings(&after.files, &mut after.settings);
-        } else if !file.stated.retains_more_than(&after.settings) {
+        } else if !file.stated.contradicts_restore(&after.settings, version) {
             after.awaited.remove(node);
         }
         if after.awaited.is_empty() {
@@ -345,15 +363,26 @@ pub(crate) fn apply_seed(tx: &mut Transaction, seed: &Seed) -> ApplyResult<Outco
             policy::set(tx, set)?;
         }
     }
-    store(tx, &before, before.with_seed(seed))
+    store(tx, &before, before.with_seed(seed, *tx.version))
+}
+
+/// Stores what the members' files demand.
+pub(crate) fn apply_demand_report(
+    tx: &mut Transaction,
+    report: &DemandReport,
+) -> ApplyResult<Outcome> {
+    let before = SettingsRecord::load(&tx.rows)?;
+    let demands = Some(before.demands.clone().unwrap_or_default().with_report(report));
+    store(tx, &before, SettingsRecord { demands, ..before.clone() })
 }
 
 /// Replaces the settings, if their revision equals `revision` or that is `None`. This is an operator's decision, so the
-/// cluster stops waiting for configuration files.
+/// cluster stops waiting for seeds, and ignores the `overruled` demands.
 pub(crate) fn configure(
     tx: &mut Transaction,
     settings: &Settings,
     revision: Option<u64>,
+    overruled: &BTreeSet<Demand>,
 ) -> ApplyResult<Outcome> {
     let before = SettingsRecord::load(&tx.rows)?;
     if revision.is_some_and(|revision| revision != before.revision) {
@@ -362,12 +391,15 @@ pub(crate) fn configure(
     if before.settings.lock_forbids_change(settings) {
         return Err(Rejection::RetentionLocked.into());
     }
-    let after = SettingsRecord {
+    let mut after = SettingsRecord {
         settings: settings.clone(),
         awaited: BTreeSet::new(),
         files: BTreeMap::new(),
         ..before.clone()
     };
+    for demand in overruled {
+        after.demands.get_or_insert_default().overruled.insert(demand.clone());
+    }
     store(tx, &before, after)
 }
 

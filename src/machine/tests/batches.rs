@@ -4,7 +4,7 @@
 //! - The clock may stall, move back or jump forward.
 //! - Limits, windows and names are drawn from small sets, so that operations often affect the same rows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -168,6 +168,10 @@ fn group() -> impl Strategy<Value = GroupDraft> {
         1 => (VERSION_MIN..=VERSION_MAX).prop_map(|version| Command::Raise { version }),
         2 => (settings(), prop::option::weighted(0.1, 0..3u64))
             .prop_map(|(settings, revision)| Command::Configure { settings, revision }),
+        1 => (settings(), demands()).prop_map(|(settings, overruled)| {
+            Command::ConfigureAndOverrule { settings, revision: None, overruled }
+        }),
+        1 => demand_report().prop_map(Command::ReportDemands),
     ];
     let billed =
         prop::collection::vec(billed().prop_map(CommandDraft::One), 1..8).prop_map(|commands| {
@@ -175,10 +179,21 @@ fn group() -> impl Strategy<Value = GroupDraft> {
         });
     prop_oneof![
         12 => billed,
-        7 => outside.prop_map(GroupDraft::Outside),
+        9 => outside.prop_map(GroupDraft::Outside),
         40 => operations,
         1 => any::<bool>().prop_map(|outside| GroupDraft::Misplaced { outside }),
     ]
+}
+
+fn demands() -> impl Strategy<Value = BTreeSet<Demand>> {
+    let all = vec![Demand::Retention(20), Demand::Retention(100), Demand::Archive("a".to_owned())];
+    prop::sample::subsequence(all, 0..3).prop_map(BTreeSet::from_iter)
+}
+
+fn demand_report() -> impl Strategy<Value = DemandReport> {
+    let members = prop::collection::btree_map(1..4u64, prop::option::of(demands()), 0..3);
+    (members, prop::bool::weighted(0.1))
+        .prop_map(|(members, is_member_awaited)| DemandReport { members, is_member_awaited })
 }
 
 fn settings() -> impl Strategy<Value = Settings> {

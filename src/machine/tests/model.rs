@@ -40,6 +40,10 @@ pub(super) struct Model {
     version: u8,
     settings: Settings,
     settings_changes: u64,
+    /// What each member's file demands.
+    demands: BTreeMap<u64, Vec<Demand>>,
+    overruled: Vec<Demand>,
+    is_member_awaited: bool,
     /// The total number of sessions ever created.
     pub(super) sessions_created: u64,
     shards_created: u64,
@@ -269,6 +273,22 @@ impl Model {
                 Outcome::Raised { version: self.version }
             }
             Command::Configure { settings, revision } => self.configure(settings, *revision),
+            Command::ConfigureAndOverrule { settings, revision, overruled } => {
+                let outcome = self.configure(settings, *revision);
+                if !matches!(outcome, Outcome::Rejected(_)) {
+                    self.overruled.extend(overruled.iter().cloned());
+                }
+                outcome
+            }
+            Command::ReportDemands(DemandReport { members, is_member_awaited }) => {
+                self.demands.retain(|id, _| members.contains_key(id));
+                for (id, demands) in members {
+                    self.demands.extend(demands.clone().map(|all| (*id, Vec::from_iter(all))));
+                }
+                self.overruled.retain(|it| self.demands.values().any(|all| all.contains(it)));
+                self.is_member_awaited = *is_member_awaited;
+                Outcome::Configured { revision: self.settings_changes }
+            }
             Command::Seed(_) => unreachable!("the golden scripts test seeds"),
             Command::Cancel(_) => unreachable!("the oracle for bills tests cancellations"),
             Command::One(_) | Command::Several { .. } => Outcome::Rejected(Rejection::Misplaced),
@@ -993,8 +1013,14 @@ impl Model {
         });
         let mut done =
             TickStats { windows: (cells - self.cells.len()) as u64, ..TickStats::default() };
+        let mut standing =
+            self.demands.values().flatten().filter(|it| !self.overruled.contains(it));
+        // With an archive, ticks delete nothing anyway.
+        let is_disputed = standing.any(
+            |demand| !matches!(demand, Demand::Retention(ms) if *ms <= self.settings.retention_ms),
+        );
         self.shards.retain(|_, shard| {
-            if self.settings.archive.is_some() {
+            if self.settings.archive.is_some() || is_disputed || self.is_member_awaited {
                 return true;
             }
             let retention_ms = match shard.is_usage {

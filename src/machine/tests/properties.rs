@@ -76,7 +76,7 @@ proptest! {
                 //   changes.
                 // - Deleting a policy without confirmation, because the policy is in use until a tick removes its
                 //   expired customer terms and closes its billing periods.
-                !matches!(group.commands[..], [Command::Configure { .. }])
+                !matches!(group.commands[..], [Command::Configure { .. } | Command::ConfigureAndOverrule { .. }])
                     && !operations.any(|operation| {
                         matches!(
                             operation,

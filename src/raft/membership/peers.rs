@@ -103,6 +103,18 @@ pub struct Status {
     /// Whether the node has taken over with `recover`.
     #[serde(default)]
     pub took_over: bool,
+    /// What the node's configuration file states about keeping entries. `None` until the node has read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stated_retention: Option<StatedRetention>,
+}
+
+/// The settings in a node's configuration file that decide which audit entries are kept.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatedRetention {
+    /// The retention, in ms.
+    pub retention_ms: Option<u64>,
+    /// The URL of the archive.
+    pub archive: Option<String>,
 }
 
 impl Status {
@@ -559,6 +571,7 @@ pub(crate) mod tests {
             reported_addresses: BTreeMap::new(),
             release: "0.6.0".to_owned(),
             took_over: false,
+            stated_retention: None,
             version_max: VERSION_SERVED_MIN,
             standbys: BTreeSet::new(),
             standby_lags_ms: BTreeMap::new(),

@@ -8,6 +8,7 @@ mod lifecycle;
 mod members;
 mod metrics;
 mod quotas;
+mod retention;
 mod scheduled_backups;
 mod settings;
 mod setup;

@@ -12,7 +12,7 @@ use crate::audit::archive::{files_containing, wait_files_containing};
 use crate::support::{Api, Response, Setup, TestCluster, now_ms, run, wait_until};
 
 const PATH: &str = "/admin/settings";
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const SEVEN_YEARS: &str = "retention = \"7years\"";
 
 async fn change(api: &Api, id: u64, revision: &Value, body: Value) -> Response {
@@ -28,11 +28,11 @@ async fn import(api: &Api, days: u64, count: u64) {
     api.import((0..count).map(entry).collect()).await;
 }
 
-async fn count_entries(api: &Api) -> Value {
+pub(super) async fn count_entries(api: &Api) -> Value {
     api.query(1, &json!({"type": "old", "startTime": 0})).await["count"].clone()
 }
 
-async fn wait_entries(api: &Api, count: u64) {
+pub(super) async fn wait_entries(api: &Api, count: u64) {
     wait_until(&format!("{count} entries are left"), async || {
         let left = count_entries(api).await;
         if left == count { Ok(()) } else { Err(left.to_string()) }
@@ -42,7 +42,7 @@ async fn wait_entries(api: &Api, count: u64) {
 
 /// Waits until the periodic cleanup (the tick) has run. Creates a short-lived limiter, and waits
 /// for the cleanup to delete it.
-async fn wait_tick(api: &Api) {
+pub(super) async fn wait_tick(api: &Api) {
     api.check(1, "brief", 1, 100).await.assert_allowed(1, 0);
     wait_until("a tick", async || {
         let bindings = api.get(1, "/admin/bindings").await.json();
@@ -59,7 +59,7 @@ async fn transfer_leadership(cluster: &TestCluster, id: u64) {
     .await;
 }
 
-async fn restart_with_file(cluster: &mut TestCluster, id: u64, from: &str, to: &str) {
+pub(super) async fn restart_with_file(cluster: &mut TestCluster, id: u64, from: &str, to: &str) {
     cluster.kill(id);
     cluster.reconfigure(id, from, to);
     cluster.restart(id);
@@ -283,7 +283,7 @@ async fn a_restored_cluster_has_the_settings_of_its_backup() {
 
     let longer = start_restored(SEVEN_YEARS).await;
     let (_, stdout, stderr) = longer.command("settings").await;
-    assert!(stdout.contains("100days") && stderr.contains("no audit entry expires"), "{stderr}");
+    assert!(stdout.contains("100days") && stderr.contains("no entry expires"), "{stderr}");
     assert_eq!(longer.command("settings set --retention 100d").await.0, Some(4));
     let (code, _, stderr) = longer.command("settings set --retention 7years --yes").await;
     assert!(code == Some(0) && !stderr.contains("warning"), "{stderr}");

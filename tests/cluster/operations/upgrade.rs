@@ -20,7 +20,7 @@ const OLD: &str = "version_max = 5";
 const NEW: &str = "version_max = 6";
 
 /// Waits until every active node reports that the cluster's command version is `version`.
-async fn wait_for_version(cluster: &TestCluster, version: u64) {
+pub(super) async fn wait_for_version(cluster: &TestCluster, version: u64) {
     for id in cluster.active() {
         wait_until(&format!("node {id} is at version {version}"), async || {
             let report = cluster.report(id).await?;

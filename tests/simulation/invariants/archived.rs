@@ -89,7 +89,8 @@ async fn resume_expiry(world: &World, hosts: &[Host]) -> Result<(), Box<dyn Erro
         let warnings = process.proposer.settings_warnings()?;
         let asks_for_lock = warnings.iter().any(|it| it.starts_with("retention_locked is true"));
         if asks_for_lock && record.awaited.contains(&process.node.id()) {
-            process.proposer.replace_settings(record.settings, record.revision).await?;
+            let SettingsRecord { settings, revision, .. } = record;
+            process.proposer.replace_settings(settings, revision, [].into()).await?;
         }
     }
     Ok(())

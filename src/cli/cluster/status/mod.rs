@@ -8,6 +8,7 @@ mod report;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -101,12 +102,18 @@ fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
 
 /// Prints each node's warnings about settings to standard error.
 pub(crate) async fn print_settings_warnings(client: &Client) {
+    // All nodes report the same disputes.
+    let mut disputes = BTreeSet::new();
     for cluster in
         probe::probe_all_nodes(client).await.into_iter().filter_map(|probe| probe.cluster.ok())
     {
         for finding in &cluster.findings {
             if finding.kind == FindingKind::SettingsDiffer.code() {
                 errln!("warning: node {}: {}", cluster.status.id, sanitize(&finding.message));
+            } else if finding.kind == FindingKind::RetentionDisputed.code()
+                && disputes.insert(finding.message.clone())
+            {
+                errln!("warning: {}", sanitize(&finding.message));
             }
         }
     }

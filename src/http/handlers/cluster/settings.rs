@@ -3,6 +3,8 @@
 //! A change is validated against the settings that were read, and applied only if their revision is unchanged. So an
 //! operator confirms exactly what is applied, even if another operator changes the settings concurrently.
 
+use std::collections::BTreeSet;
+
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
@@ -12,7 +14,7 @@ use tallykeep_api_types as api;
 use tallykeep_api_types::{HOW_TO_CONFIRM, QuotaChange, SettingsChange};
 use tallykeep_archive::Archive;
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{Outcome, Rejection, Settings, SettingsRecord};
+use tallykeep_machine::{Demand, Outcome, Rejection, Settings, SettingsRecord};
 use tallykeep_primitives::bounded::Integer;
 use tallykeep_primitives::duration::format_ms;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -53,15 +55,21 @@ pub(crate) async fn change_settings(
     if before.settings.lock_forbids_change(&after) {
         return Err(Problem(Code::RetentionLocked.into()));
     }
+    let demands = api.proposer.find_demands(&before);
+    let is_overruled = |demand: &&Demand| decides(&change, demand) && !demand.is_met_by(&after);
+    let overruled = BTreeSet::from_iter(demands.nodes.keys().filter(is_overruled).cloned());
+    let resumes_expiry =
+        demands.list_disputes(&before.settings).any(|(demand, _)| overruled.contains(demand));
     let is_confirmed = change.confirm && expected.is_some();
     if !is_confirmed
-        && let Some(what) = describe_irreversible_effects(&api, &before, &after).await?
+        && let Some(what) =
+            describe_irreversible_effects(&api, &before, &after, resumes_expiry).await?
     {
         let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
         let message = format!("{what}{HOW_TO_CONFIRM}{how}");
         return Err(Problem(Error::new(Code::ConfirmationRequired, message)));
     }
-    match api.proposer.replace_settings(after.clone(), before.revision).await? {
+    match api.proposer.replace_settings(after.clone(), before.revision, overruled).await? {
         Outcome::Configured { revision } => Ok(settings_response(&api, &after, revision)),
         Outcome::Rejected(Rejection::RevisionChanged) => {
             let message = "the settings were changed in the meantime; nothing was changed";
@@ -76,6 +84,14 @@ pub(crate) async fn change_settings(
 async fn read_settings(api: &Api) -> Result<SettingsRecord> {
     api.proposer.seed_settings().await?;
     api.cluster.read(SettingsRecord::load).await
+}
+
+/// Returns true if `change` states the setting that `demand` concerns, even with its current value.
+fn decides(change: &SettingsChange, demand: &Demand) -> bool {
+    match demand {
+        Demand::Retention(_) => change.retention_ms.is_some(),
+        Demand::Archive(_) => change.archive_url.is_some(),
+    }
 }
 
 /// Returns `settings` with `change` applied.
@@ -110,14 +126,16 @@ fn merge_change(api: &Api, mut settings: Settings, change: &SettingsChange) -> R
 }
 
 /// Describes the irreversible effects of a change for the operator. Returns `None` if there are none.
+/// `resumes_expiry` is true if the change overrules a file that has paused the expiry.
 async fn describe_irreversible_effects(
     api: &ClientApi,
     before: &SettingsRecord,
     after: &Settings,
+    resumes_expiry: bool,
 ) -> Result<Option<String>> {
     let retention = format_ms(after.retention_ms);
     let mut effects = Vec::new();
-    if after.retention_ms < before.effective_retention_ms() {
+    if resumes_expiry || after.retention_ms < before.effective_retention_ms() {
         effects.push(format!(
             "Audit entries, including those of the admin audit log, will be deleted when they are {retention} old."
         ));

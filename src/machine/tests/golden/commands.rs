@@ -1,5 +1,7 @@
 //! The script commands that change the state, and their conversion into commands of the state machine.
 
+use std::collections::BTreeSet;
+
 use sha2::{Digest, Sha256};
 
 use tallykeep_primitives::bounded::{Name, TimeMs};
@@ -43,7 +45,11 @@ pub(super) enum MachineCommand {
         #[arg(key)] locked: Option<bool>,
         #[arg(key)] archive: Option<String>,
         #[arg(key)] revision: Option<u64>,
+        #[arg(key)] overrule: Option<String>,
     },
+    /// Reports all members, each as `ID:DEMAND`, as `ID:` without a demand, or as `ID` if it does not respond. A demand is a
+    /// retention or the URL of an archive.
+    Demands { members: Vec<String>, #[arg(key)] awaited: Option<bool> },
     /// Submits settings as if `node` had read them from its configuration file. Each policy has the form `TYPE:LIMIT`.
     Seed {
         #[arg(optional)] policies: Vec<String>,
@@ -207,6 +213,7 @@ impl MachineCommand {
                 | Self::Tick
                 | Self::Start { .. }
                 | Self::Configure { .. }
+                | Self::Demands { .. }
                 | Self::Seed { .. }
                 | Self::Quotas { .. }
         )
@@ -235,6 +242,7 @@ impl Runner {
                 locked,
                 archive,
                 revision,
+                overrule,
             } => {
                 let mut settings = Settings::load(&self.rows)?;
                 for (value, setting) in [
@@ -249,7 +257,23 @@ impl Runner {
                 if let Some(url) = archive {
                     settings.archive = (url != "none").then_some(url);
                 }
-                Command::Configure { settings, revision }
+                match overrule.as_deref().map(parse_demands) {
+                    Some(overruled) => {
+                        Command::ConfigureAndOverrule { settings, revision, overruled }
+                    }
+                    None => Command::Configure { settings, revision },
+                }
+            }
+            MachineCommand::Demands { members, awaited } => {
+                let parse = |text: &String| match text.split_once(':') {
+                    Some((id, demand)) => Ok((id.parse()?, Some(parse_demands(demand)))),
+                    None => Ok((text.parse()?, None)),
+                };
+                let members = members.iter().map(parse).collect::<Result<_>>()?;
+                Command::ReportDemands(DemandReport {
+                    members,
+                    is_member_awaited: awaited == Some(true),
+                })
             }
             MachineCommand::Seed {
                 policies,
@@ -535,4 +559,9 @@ fn token_id(number: u64) -> TokenId {
 
 fn archive_report(generation: Option<u64>, step: ArchiveStep) -> Command {
     Command::One(Operation::Archive(ArchiveReport { generation: generation.unwrap_or(1), step }))
+}
+
+fn parse_demands(text: &str) -> BTreeSet<Demand> {
+    let demand = text.parse().map_or_else(|_| Demand::Archive(text.to_owned()), Demand::Retention);
+    (!text.is_empty()).then_some(demand).into_iter().collect()
 }

@@ -52,8 +52,9 @@ pub(super) fn format_settings(record: &SettingsRecord) -> String {
     let archive = archive.as_ref().map_or_else(String::new, |url| format!(" archive={url}"));
     let awaited = if awaited.is_empty() { String::new() } else { format!(" awaited={awaited:?}") };
     let quotas: String = quotas.collect();
+    let demands = record.demands.as_ref().map_or_else(String::new, |it| format!(" {it:?}"));
     format!(
-        "retention={retention}{locked}{archive} keep={keep_ms} responses={responses_max}{quotas}{awaited}"
+        "retention={retention}{locked}{archive} keep={keep_ms} responses={responses_max}{quotas}{awaited}{demands}"
     )
 }
 

@@ -86,6 +86,7 @@ async fn observe_disk(api: &Arc<Api>) -> io::Result<DiskObservations> {
             Ok(DiskObservations {
                 join_error: shared.and_then(|(files, _)| Some(files.read().err()?.to_string())),
                 settings_warnings: api.proposer.settings_warnings()?,
+                retention_disputes: api.proposer.describe_disputes()?,
                 expiry_delay_ms: api.proposer.expiry_delay_ms()?,
                 quarantined_copies: api.cluster.count_quarantined_copies()?,
                 starting_points: api.cluster.list_starting_points()?,

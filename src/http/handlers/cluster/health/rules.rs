@@ -72,6 +72,7 @@ pub(super) struct Observations {
 #[derive(Default)]
 pub(super) struct DiskObservations {
     pub(super) settings_warnings: Vec<String>,
+    pub(super) retention_disputes: Vec<String>,
     pub(super) expiry_delay_ms: u64,
     pub(super) quarantined_copies: usize,
     pub(super) starting_points: Vec<PathBuf>,
@@ -359,6 +360,9 @@ impl Findings {
             }
         }
         if let Ok(stored) = &observed.disk {
+            for dispute in &stored.retention_disputes {
+                self.add(RetentionDisputed, None, dispute);
+            }
             for id in &stored.standbys_pending_erasure {
                 let message = format!(
                     "a redaction is pending until the standby, node {id}, confirms it or is removed"

@@ -165,6 +165,7 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| it.stored().join_error = Some("x".into()), FileUnreadable, Some(1), "x"),
     (|it| it.stored().is_erasure_pending = true, ErasurePending, Some(1), "redacted"),
     (|it| it.stored().settings_warnings = vec!["x".into()], SettingsDiffer, Some(1), "x"),
+    (|it| it.stored().retention_disputes = vec!["x".into()], RetentionDisputed, None, "x"),
     (|it| it.own.clock.time += 1, TokenExpires, None, "\"shop\" expires at 2027-01-15T00:00:00Z"),
     (|it| it.reject_entries(Code::ScopeMissing), EntriesRejected, Some(1), "\"shop\" (most recently scope_missing"),
     (|it| it.backups().error = Some("why".into()), BackupFails, Some(1), "(why)"),
