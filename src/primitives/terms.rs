@@ -390,7 +390,8 @@ pub struct TermsChange {
     #[schemars(with = "Vec<Name>", length(min = 1), transform = remove_default)]
     pub remove_caps: Option<Vec<Name>>,
     /// Confirms that a change of the billing period ends an open period of a metered limit, and starts a new allowance.
-    /// Also confirms that a permanent spending cap becomes temporary.
+    /// Also confirms that a permanent spending cap becomes temporary, that replacing an override makes a hard limit soft, and
+    /// that a soft concurrency limit is enforced.
     #[serde(default)]
     pub confirm: bool,
 }

@@ -110,7 +110,8 @@ pub(super) struct ChangeFlags {
     /// Only show the effects of the change. The exit code is 4 if it needs `--yes`, and that is missing.
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Confirm a change by which customers lose a count, a cap, terms, credits or some of their allowance.
+    /// Confirm a change by which customers lose a count, a cap, terms, credits or some of their allowance, or by which
+    /// a plan's hard limit becomes soft, or a concurrency limit is enforced.
     #[arg(long)]
     pub(super) yes: bool,
 }

@@ -109,3 +109,63 @@ async fn import_reports_every_allowance_in_use_that_it_would_lower_or_remove() {
     assert_needs_confirmation(&cluster, &import, &parts).await;
     apply_after_dry_run(&cluster, &format!("{import} --yes")).await;
 }
+
+/// Asserts that the override `changes` for acme is rejected with a reason that contains `part`, unless it is confirmed.
+async fn confirm_override(cluster: &TestCluster, changes: &str, part: &str) {
+    let line = format!("terms override api acme {changes}");
+    let (code, _, stderr) = cluster.command(&line).await;
+    assert!(code == Some(4) && stderr.contains(part), "{line}: {stderr}");
+    cluster.command_ok(&format!("{line} --yes")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replacing_a_plan_or_an_override_needs_a_confirmation_if_a_hard_limit_becomes_soft() {
+    let cluster = TestCluster::start_single().await;
+    cluster.command_ok("policy put api 5/1h credits=1000/month,metered,soft").await;
+    cluster.command_ok("plans put api free 1h=5 credits=100,hard").await;
+    cluster.command_ok("terms plan api acme free").await;
+    for changes in [
+        "1h=5 credits=200",
+        "1h=5 credits=200,soft",
+        "1h=5 credits=200,overage=5",
+        "1h=5,soft credits=100,hard",
+    ] {
+        let line = format!("plans put api free {changes}");
+        assert_needs_confirmation(&cluster, &line, &["would become soft"]).await;
+    }
+    apply_after_dry_run(&cluster, "plans put api free 1h=5 credits=200,hard").await;
+
+    // The plan keeps the limit hard.
+    cluster.command_ok("terms override api acme credits=300,hard").await;
+    cluster.command_ok("terms override api acme credits=400").await;
+    apply_after_dry_run(&cluster, "plans put api free 1h=5 credits=200 --yes").await;
+    for (changes, part) in [
+        ("credits=600", "would become soft. State"),
+        ("credits=600,soft", "would become soft. State"),
+        ("credits=600,hard --expires-in 1h", "when the new override expires"),
+    ] {
+        cluster.command_ok("terms override api acme credits=500,hard").await;
+        // A cap is a term of its own, so it replaces no override.
+        cluster.command_ok("terms override api acme credits=overage=unlimited").await;
+        confirm_override(&cluster, changes, part).await;
+    }
+    cluster.command_ok("terms override api acme credits=600,soft,overage=50").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn enforcing_a_soft_concurrency_limit_needs_a_confirmation() {
+    let cluster = TestCluster::start_single().await;
+    let part = "fail with reservation_required";
+    cluster.command_ok("policy put api hour=5/1h,soft jobs=2,concurrency,soft").await;
+    cluster.command_ok("plans put api pro jobs=5").await;
+    cluster.command_ok("terms plan api acme pro").await;
+    let trial = cluster.command_ok("check acme --type api --json").await;
+    assert_eq!(serde_json::from_str::<Value>(&trial).unwrap()["wouldDeny"], true, "{trial}");
+
+    assert_needs_confirmation(&cluster, "plans put api pro jobs=5,hard", &[part]).await;
+    confirm_override(&cluster, "jobs=hard", part).await;
+    apply_after_dry_run(&cluster, "policy put api hour=5/1h jobs=2,concurrency,soft").await;
+    let enforce = "policy put api hour=5/1h jobs=2,concurrency";
+    assert_needs_confirmation(&cluster, enforce, &[part]).await;
+    apply_after_dry_run(&cluster, &format!("{enforce} --yes")).await;
+}

@@ -5,11 +5,11 @@ use std::io;
 
 use tallykeep_machine::limits::billing::TypeTotals;
 use tallykeep_machine::limits::plan::{self, PlanRecord};
-use tallykeep_machine::limits::policy::StoredPolicy;
+use tallykeep_machine::limits::policy::{PolicyRecord, StoredPolicy};
 use tallykeep_machine::{PolicyUse, View};
 use tallykeep_primitives::error::Result;
-use tallykeep_primitives::limit::Limit;
-use tallykeep_primitives::terms::{Cap, LimitChange, LimitChanges, OverageCap, Terms};
+use tallykeep_primitives::limit::{Algorithm, Limit};
+use tallykeep_primitives::terms::{Cap, LimitChange, LimitChanges, OverageCap, Terms, TermsChange};
 
 use crate::base::error::{confirmation_error, describe_policy_in_use};
 
@@ -77,6 +77,8 @@ pub(super) fn list_reasons(
                 if old.overage.is_some() && new.is_some_and(|new| new.overage.is_none()) {
                     reasons.push(format!("The limit {old} would lose its cap."));
                 }
+                let same = limits.iter().find(|new| new.key() == old.key());
+                reasons.extend(same.and_then(|new| describe_enforced_concurrency(old, new)));
                 if old.metered {
                     reasons.extend(list_allowance_losses(old, new, &totals));
                 }
@@ -131,16 +133,72 @@ fn list_plan_losses(
         ));
     }
     let place = format!("in the plan {name:?} (customers: {})", old.identifiers);
-    for limit in limits.iter().filter(|limit| limit.metered) {
-        let before = apply_plan(limit, &old.limits);
-        let after = apply_plan(limit, new);
-        losses.extend(describe_lowering(&before, &after, &place));
+    for limit in limits {
+        let before = apply_changes(limit, &old.limits);
+        let after = apply_changes(limit, new);
+        if limit.metered {
+            losses.extend(describe_lowering(&before, &after, &place));
+        }
+        losses.extend(describe_softening(&before, &after, new));
+        losses.extend(describe_enforced_concurrency(&before, &after));
     }
     losses
 }
 
+/// Lists all reasons why the overrides in `change` need a confirmation, for an identifier that has the terms `old`.
+pub(super) fn list_override_reasons(
+    view: &dyn View,
+    policy: &PolicyRecord,
+    old: &Terms,
+    change: &TermsChange,
+) -> io::Result<Vec<String>> {
+    let new = change.split_overrides();
+    let old = old.clone().with_separate_caps();
+    let mut reasons = list_shortened_caps(&old, &new);
+    let mut changed = old.clone();
+    change.apply(&mut changed, true);
+    let changed = changed.with_caps_in_overrides();
+    // Both sides are compared under the new plan, because a change of plan needs no confirmation.
+    let plan = changed.plan.map(|name| plan::find(view, policy.number, &name)).transpose()?;
+    let plan = plan.flatten().map(|plan| plan.limits).unwrap_or_default();
+    for limit in policy.limits.iter() {
+        let key = limit.key();
+        let Some(replacement) = new.overrides.get(&*key) else { continue };
+        let inherited = apply_changes(limit, &plan);
+        let before = apply_changes(&inherited, &old.overrides);
+        let after = apply_changes(&inherited, &changed.overrides);
+        reasons.extend(describe_enforced_concurrency(&before, &after));
+        let Some(replaced) = old.overrides.get(&*key) else { continue };
+        reasons.extend(describe_softening(&before, &after, &new.overrides));
+        let is_shortened = replaced.expires_time.is_none() && replacement.expires_time.is_some();
+        if is_shortened && inherited.soft && !before.soft && !after.soft {
+            reasons.push(format!(
+                "The hard limit {before} would become soft when the new override expires."
+            ));
+        }
+    }
+    Ok(reasons)
+}
+
+/// Describes a hard limit that `changes` make soft, unless they state so and a cap takes over.
+fn describe_softening(old: &Limit, new: &Limit, changes: &LimitChanges) -> Option<String> {
+    let is_stated = changes.get(&*new.key()).is_some_and(|change| change.soft.is_some());
+    let is_capped_on_purpose = is_stated && new.is_enforced();
+    (!old.soft && new.soft && !is_capped_on_purpose)
+        .then(|| format!("The hard limit {old} would become soft. State `hard` to keep it."))
+}
+
+/// Describes a soft concurrency limit that would be enforced.
+fn describe_enforced_concurrency(old: &Limit, new: &Limit) -> Option<String> {
+    (new.algorithm == Algorithm::Concurrency && old.soft && !new.soft).then(|| {
+        format!(
+            "Enforcing {new} makes every check fail with reservation_required, unless it is a reservation or costs 0."
+        )
+    })
+}
+
 /// Lists the permanent caps of an identifier that the caps in `new` would replace with temporary ones.
-pub(super) fn list_shortened_caps(old: &Terms, new: &Terms) -> Vec<String> {
+fn list_shortened_caps(old: &Terms, new: &Terms) -> Vec<String> {
     let temporary = new.caps.iter().flatten().filter(|(_, cap)| cap.expires_time.is_some());
     let describe = |(key, _): (&String, _)| match old.caps.as_ref()?.get(key)? {
         Cap { overage: OverageCap(Some(cap)), expires_time: None } => Some(format!(
@@ -188,8 +246,8 @@ fn describe_lowering(old: &Limit, new: &Limit, place: &str) -> Option<String> {
     })
 }
 
-fn apply_plan(limit: &Limit, plan: &LimitChanges) -> Limit {
+fn apply_changes(limit: &Limit, changes: &LimitChanges) -> Limit {
     let mut changed = limit.clone();
-    LimitChange::apply_all(plan.get(&*limit.key()).into_iter(), &mut changed);
+    LimitChange::apply_all(changes.get(&*limit.key()).into_iter(), &mut changed);
     changed
 }

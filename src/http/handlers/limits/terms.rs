@@ -73,9 +73,17 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
         return Err(Error::new(Code::ScopeMissing, message).into());
     }
     validate(&change, &before, api.cluster.now_ms()).map_err(Error::invalid_field)?;
-    let losses = confirmation::list_shortened_caps(&before.entry.terms, &change.split_overrides());
-    if !losses.is_empty() && !change.confirm {
-        return Err(error::confirmation_error(&losses).into());
+    if !change.overrides.is_empty() && !change.confirm {
+        let read = |view: &dyn View| match policy::find(view, namespace, r#type)? {
+            Some(policy) => {
+                confirmation::list_override_reasons(view, &policy, &before.entry.terms, &change)
+            }
+            None => Ok(Vec::new()),
+        };
+        let reasons = api.cluster.read(read).await?;
+        if !reasons.is_empty() {
+            return Err(error::confirmation_error(&reasons).into());
+        }
     }
     let warning = match envoy::find_identifier_mismatch(&api, namespace, r#type, identifier).await?
     {

@@ -8,12 +8,13 @@ use tallykeep_primitives::cost::Cost;
 use super::rule::RuleDecision;
 use super::{
     Claims, CountMode, Counters, LimitClaim, LoadedCell, ReservationRef, Rule, check_quota,
+    concurrency,
 };
 use crate::command::Check;
 use crate::error::ApplyResult;
 use crate::limits::billing::{Account, LoadedAccount, NO_ACCOUNT, Usage};
 use crate::outcome::Decision;
-use crate::{SINCE_0_6, Transaction};
+use crate::{SINCE_0_6, SINCE_0_7, Transaction};
 
 /// The result of a check that was allowed or denied.
 pub(crate) struct Checked {
@@ -161,8 +162,11 @@ impl<'a> Evaluation<'a> {
             Some(billed) => &billed.account,
             None => &Account::load_skipped(&tx.rows, check, &rule)?,
         };
-        let RuleDecision { decision, is_changed } =
+        let RuleDecision { mut decision, is_changed } =
             rule.decide(&mut loaded.cell.counters, account, cost, mode, now_ms)?;
+        if mode == CountMode::Checked && *tx.version >= SINCE_0_7 {
+            concurrency::mark_unreserved(&mut decision, &rule.limits, cost);
+        }
         Ok(Self { rule, decision, loaded, is_changed, billed })
     }
 

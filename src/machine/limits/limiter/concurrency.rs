@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use tallykeep_primitives::limit::Limit;
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::denial::DenialReason;
+use tallykeep_primitives::limit::{Algorithm, Limit};
 
 use super::{CountMode, Request, ReservationRef};
 use crate::format::RESERVED_RETRY_MS;
-use crate::outcome::LimitDecision;
+use crate::outcome::{Decision, LimitDecision};
 
 /// The stored state of a concurrency limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,4 +97,16 @@ pub(super) fn acquire(
     let limit_decision =
         LimitDecision { allowed, remaining, reset_ms, retry_ms, ..LimitDecision::for_limit(limit) };
     (limit_decision, is_counted.then_some(state))
+}
+
+/// Marks a plain check that a soft concurrency limit would reject if it were enforced, because only a reservation can count
+/// against it. `decision` was made under `limits`.
+pub(super) fn mark_unreserved(decision: &mut Decision, limits: &[Limit], cost: &Cost) {
+    for (limit, (_, marked)) in limits.iter().zip(&mut decision.limits) {
+        if limit.algorithm == Algorithm::Concurrency && limit.soft && cost.for_limit(limit) > 0 {
+            marked.allowed = false;
+            marked.reason.get_or_insert(DenialReason::OpenReservations);
+            decision.would_deny = decision.limit_decision.allowed;
+        }
+    }
 }

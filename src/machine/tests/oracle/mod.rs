@@ -521,7 +521,14 @@ impl Oracle {
                 let needed =
                     if is_admitted || !decision.limit_decision.allowed { cost.max(1) } else { 1 };
                 let count = history.count(now_ms);
-                let fits = |count: i64| is_charge || count + needed.cast_signed() <= max;
+                // An enforced concurrency limit would reject a plain check, so a soft one marks it.
+                let lacks_reservation = is_concurrent(limit)
+                    && reserve.is_none()
+                    && cost > 0
+                    && (is_admitted || !decision.limit_decision.allowed);
+                let fits = |count: i64| {
+                    is_charge || !lacks_reservation && count + needed.cast_signed() <= max
+                };
                 let limit_decision = decision
                     .limits
                     .get(at)
