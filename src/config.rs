@@ -99,7 +99,8 @@ pub struct Settings {
     pub environment: Option<String>,
     /// How long audit entries are kept. Older entries are deleted. This is a [setting of the
     /// cluster](../operations/configure.md#change-a-setting-of-the-cluster), so the value in this file is used only
-    /// when the cluster is created. Later, a longer value [pauses the expiry](../operations/retention.md#if-a-file-asks-for-more).
+    /// when the cluster is created. Later, a longer value [pauses the
+    /// expiry](../operations/retention.md#if-a-file-asks-for-more).
     #[schemars(extend("default" = Millis(RETENTION_MS_DEFAULT)))]
     #[schemars(range(min = RETENTION_MS_MIN, max = RETENTION_MS_MAX))]
     pub retention: Option<Millis>,

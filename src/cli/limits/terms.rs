@@ -75,7 +75,8 @@ enum Command {
         /// The time is a duration from now (`24h`), the start of a date (UTC), RFC 3339, or ms since the Unix epoch.
         #[arg(long = "expires-in", visible_alias = "expires-at", value_name = "TIME", value_parser = time::parse_future)]
         expires: Option<Time>,
-        /// Confirm that a permanent spending cap becomes temporary, a hard limit becomes soft, or a concurrency limit is enforced.
+        /// Confirm that a permanent spending cap becomes temporary, a hard limit becomes soft, or a concurrency limit is
+        /// enforced.
         #[arg(long)]
         yes: bool,
     },
