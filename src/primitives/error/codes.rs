@@ -87,7 +87,7 @@ codes! {
     ClockDiffers = 409, "clock_differs", "the time to confirm differs from the cluster's clock",
         "the cluster's clock is more than 15 minutes from this time: nothing was confirmed";
     ClocksDisagree = 409, "clocks_disagree", "no majority of the nodes' wall clocks agrees";
-    ConfirmationRequired = 409, "confirmation_required", "the change is irreversible, restarts a count or affects an overage cap, and was not confirmed";
+    ConfirmationRequired = 409, "confirmation_required", "the change is irreversible, restarts a count, lifts a limit or makes checks fail, and was not confirmed";
     GrantExists = 409, "grant_exists", "a grant with this id exists with a different limit or amount";
     GrantsFull = 409, "grants_full", "the identifier has the maximum number of grants, or of credits, for this limit";
     ImportConflict = 409, "import_conflict", "a different entry with this id and timestamp exists";

@@ -132,6 +132,8 @@ fn to_import_result(import_status: ImportStatus) -> ImportResult {
 mod tests {
     use serde_json::{Value, json};
 
+    use tallykeep_machine::Rejection;
+
     use super::*;
 
     #[test]

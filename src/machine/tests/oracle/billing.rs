@@ -299,6 +299,8 @@ struct KnownCheck {
     key: IdempotencyKey,
     operation: Operation,
     at_ms: u64,
+    /// Whether the key keeps the decision. It does not keep a denial by unmetered limits alone.
+    is_stored: bool,
     /// The costs that the check was billed, by limit, until it is cancelled.
     costs: Vec<(String, u64)>,
 }
@@ -528,7 +530,7 @@ impl Oracle {
     fn cancel(&mut self, back: usize) -> TestResult {
         let Some(check) = self.checks.iter_mut().nth_back(back) else { return Ok(()) };
         let at_ms = check.at_ms;
-        let was_found = self.server.now_ms < at_ms + KEY_TTL_MS;
+        let was_found = check.is_stored && self.server.now_ms < at_ms + KEY_TTL_MS;
         let outcome = self.server.cancel(check.key, check.operation.clone());
         prop_assert_eq!(outcome, Outcome::Cancelled { was_found, unrefunded: 0 });
         for (name, cost) in std::mem::take(&mut check.costs).into_iter().filter(|_| was_found) {
@@ -747,12 +749,9 @@ impl Oracle {
         if let Some(key) = key {
             let billed = costs.iter().filter(|(limit, _)| limit.metered);
             let costs = billed.map(|(limit, cost)| (limit.key().into_owned(), *cost)).collect();
-            self.checks.push(KnownCheck {
-                key,
-                operation: operation.clone(),
-                at_ms: now_ms,
-                costs,
-            });
+            let is_stored = is_admitted || consulted.iter().any(|(limit, _)| limit.metered);
+            let operation = operation.clone();
+            self.checks.push(KnownCheck { key, operation, at_ms: now_ms, is_stored, costs });
         }
         if let (
             Kind::Reserve { ttl_ms, on_expiry },
