@@ -1,6 +1,6 @@
 //! Converts a row of a table, as a JSON object, into an entry.
 //!
-//! A column becomes a field if an option points to it, or if it has the field's name. Other columns are kept. Without
+//! A column becomes a field if an option points to it or, without that option, if it has the field's name. Other columns are kept. Without
 //! options, a row of our own export keeps its bytes, so that the cluster recognizes an entry that it already has.
 
 use std::collections::BTreeSet;
@@ -91,6 +91,14 @@ impl<'a> Mapping<'a> {
     /// Checks that the first line of a CSV file names the columns that are needed.
     pub(super) fn check_header(&mut self, names: &[String]) -> io::Result<()> {
         self.unmatched.retain(|pointer| find_target(names, pointer).is_none());
+        for pointer in &self.unmatched {
+            if let Some(column) = find_column(names, &pointer[1..]) {
+                return Err(invalid_data(format!(
+                    "there is no column {pointer}, and letter case matters: write /{}",
+                    names[column].replace('~', "~0").replace('/', "~1")
+                )));
+            }
+        }
         let required = [("id", "--id"), ("timestamp", "--time")].into_iter().zip(self.rules);
         let unnamed = required
             .filter(|((field, _), rule)| rule.is_none() && find_column(names, field).is_none())
@@ -114,7 +122,9 @@ impl<'a> Mapping<'a> {
                 "every row would get the text {name:?}, which is the name of a column: to use the column, write /{name}"
             )));
         }
-        let error = |pointer| invalid_data(format!("no row has the column {pointer}"));
+        let error = |pointer| {
+            invalid_data(format!("no row has the column {pointer} (letter case matters)"))
+        };
         self.unmatched.first().map(error).map_or(Ok(()), Err)
     }
 
@@ -144,9 +154,8 @@ impl<'a> Mapping<'a> {
         let mut moved = Vec::new();
         for (field, rule) in FIELDS.into_iter().zip(self.rules) {
             let own = find_column(&names, field).filter(|it| !is_export || names[*it] == field);
-            let own_value = own.map(|column| columns[column].1);
             let target = rule.and_then(|rule| find_target(&names, rule));
-            let mapped = rule.and_then(|_| map_field(field, rule, row.as_bytes(), own_value));
+            let mapped = rule.and_then(|_| map_field(field, rule, row.as_bytes(), None));
             if mapped.as_deref() == Some(UNKNOWN.as_bytes())
                 && rule.is_some_and(|rule| evaluate_rule(rule, row.as_bytes()) != mapped)
             {
@@ -154,11 +163,12 @@ impl<'a> Mapping<'a> {
             }
             let (value, column) = match &mapped {
                 Some(value) => (str::from_utf8(value).ok(), target),
-                // As in `/log`, a row must not choose its tenant if the rule finds none.
-                None if field == "tenant" && rule.is_some() && own != target => {
-                    (own.and(Some(r#""""#)), None)
+                // A column that is kept under the field's exact name would become the field, unless that is taken.
+                None if rule.is_some() => {
+                    let is_displaced = own != target && own.is_some_and(|it| names[it] == field);
+                    (choose_empty_value(field).filter(|_| is_displaced), None)
                 }
-                None => (own_value, own),
+                None => (own.map(|column| columns[column].1), own),
             };
             moved.extend(column.into_iter().chain(target));
             // CSV has no null, and a table must yield the same fields in every format.
@@ -209,6 +219,15 @@ pub(super) fn find_column(names: &[String], field: &str) -> Option<usize> {
     exact.or_else(|| names.iter().position(|name| name.eq_ignore_ascii_case(field)))
 }
 
+/// Returns the JSON that stands for no value in `field`, unless the field is required.
+fn choose_empty_value(field: &str) -> Option<&'static str> {
+    match field {
+        "userId" | "ip" | "tenant" => Some(r#""""#),
+        "details" => Some("{}"),
+        _ => None,
+    }
+}
+
 /// Returns the index of the column that `rule` points to as a whole.
 fn find_target(names: &[String], rule: &str) -> Option<usize> {
     let step = rule.strip_prefix('/').filter(|step| !step.contains('/'))?;
@@ -226,6 +245,9 @@ fn check_length(text: &str, bytes_max: usize) -> Result<(), String> {
 /// Converts the JSON of an id, a user or a tenant, so that `42.0` is 42.
 fn convert_key(value: &str, is_cell: bool) -> Result<String, String> {
     let text = if is_cell { value.trim_matches('"') } else { value };
+    if is_cell && matches!(text, "NULL" | r"\\N") {
+        return Err("it is a database's NULL: export a missing value as an empty cell".to_owned());
+    }
     let integer = parse_whole_float(text, is_cell)?;
     Ok(integer.map_or_else(|| value.to_owned(), |it| Value::from(it.to_string()).to_string()))
 }

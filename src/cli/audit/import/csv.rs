@@ -17,12 +17,15 @@ use crate::csv_options::CsvEscape;
 
 /// The first line of our own export, with its line end.
 const EXPORT_HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details,other\r\n";
+/// What to do with a file in the text format of a database, which does not quote.
+const EXPORT_ADVICE: &str =
+    "export the table as JSON, or as CSV with commas and quotes (in PostgreSQL, with CSV HEADER)";
 
 /// Calls `on_row` for every row that is not empty. A row's number is the line on which the row starts. `beginning` is a
 /// copy of the first bytes of `input`.
 ///
 /// # Errors
-/// If the first row is not a header, or a quote is never closed.
+/// If the first row is not a header, or the file does not quote its cells as CSV does.
 pub(super) fn read_rows(
     input: impl BufRead,
     beginning: &[u8],
@@ -30,14 +33,16 @@ pub(super) fn read_rows(
     mapping: &mut Mapping<'_>,
     on_row: RowCallback<'_>,
 ) -> io::Result<()> {
+    let delimiter = detect_delimiter(beginning);
     // With a final line end, only a row with an unclosed quote reaches the end of the input.
     let input = LineReader {
         input: input.chain(&b"\n"[..]),
         line: 0,
         is_at_start: true,
         is_finished: false,
+        delimiter,
+        quoting: Quoting::Start,
     };
-    let delimiter = detect_delimiter(beginning);
     let mut reader = build_reader(delimiter).from_reader(input);
     let mut header = None::<Header>;
     let mut cells = StringRecord::new();
@@ -48,11 +53,14 @@ pub(super) fn read_rows(
         if reader.get_ref().is_finished {
             return Err(invalid_data(format!("row {number} has a quote that is never closed")));
         }
-        // This format also doubles backslashes, and does not quote.
-        if delimiter == b'\t' && cells.iter().any(|cell| cell == r"\N") {
+        if reader.get_ref().quoting == Quoting::Invalid {
             return Err(invalid_data(format!(
-                "row {number} has \\N for NULL, as in a database's text format: export the table with CSV HEADER"
+                "row {number} has text after a closing quote: {EXPORT_ADVICE}"
             )));
+        }
+        if delimiter == b'\t' {
+            check_tab_row(&cells)
+                .map_err(|why| invalid_data(format!("row {number} has {why}: {EXPORT_ADVICE}")))?;
         }
         match &mut header {
             _ if cells.as_slice().trim().is_empty() => {}
@@ -67,6 +75,21 @@ pub(super) fn read_rows(
         }
     }
     Ok(())
+}
+
+/// Checks a row for signs that a database's client wrote it, as `mysql --batch` and `psql -A` do with tabs.
+fn check_tab_row(cells: &StringRecord) -> Result<(), String> {
+    // These formats also double backslashes.
+    if let Some(null) = cells.iter().find(|cell| matches!(*cell, r"\N" | "NULL")) {
+        return Err(format!("the cell {null}, as a database's text format writes a missing value"));
+    }
+    // A text that happens to begin with a quote extends to the next quote, and takes in the tabs of at least one row.
+    let has_row =
+        |cell: &str| cell.contains(['\n', '\r']) && cell.split('\t').count() >= cells.len();
+    match cells.iter().any(has_row) {
+        true => Err("a quote that is closed only in a later row".to_owned()),
+        false => Ok(()),
+    }
 }
 
 fn build_reader(delimiter: u8) -> ReaderBuilder {
@@ -149,6 +172,35 @@ impl Header {
     }
 }
 
+/// The position in a cell, relative to its quotes. The CSV reader itself accepts text after a closing quote, and drops
+/// the quotes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Quoting {
+    Start,
+    Unquoted,
+    Open,
+    /// After a closing quote, or the first of two quotes.
+    Closed,
+    /// After a closing quote and spaces.
+    Padded,
+    /// Some cell so far had text after its closing quote.
+    Invalid,
+}
+
+impl Quoting {
+    fn advance(self, byte: u8, delimiter: u8) -> Self {
+        match (self, byte) {
+            (Self::Invalid, _) => Self::Invalid,
+            (Self::Open, b'"') => Self::Closed,
+            (Self::Open, _) | (Self::Start | Self::Closed, b'"') => Self::Open,
+            _ if [delimiter, b'\r', b'\n'].contains(&byte) => Self::Start,
+            (Self::Closed | Self::Padded, b' ') => Self::Padded,
+            (Self::Closed | Self::Padded, _) => Self::Invalid,
+            (Self::Start | Self::Unquoted, _) => Self::Unquoted,
+        }
+    }
+}
+
 /// Returns at most one line in each read, so that `line` is the last line of the row that was just parsed. The CSV
 /// reader's own position precedes empty lines and the LF of a CRLF.
 struct LineReader<R> {
@@ -156,16 +208,20 @@ struct LineReader<R> {
     line: usize,
     is_at_start: bool,
     is_finished: bool,
+    delimiter: u8,
+    quoting: Quoting,
 }
 
 impl<R: BufRead> Read for LineReader<R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let mut lines = self.input.fill_buf()?.split_inclusive(|byte| *byte == b'\n');
+        let mut lines = self.input.fill_buf()?.split_inclusive(|byte| b"\r\n".contains(byte));
         let read = lines.next().unwrap_or_default().read(bytes)?;
         self.input.consume(read);
         self.line += usize::from(self.is_at_start);
         self.is_at_start = bytes[..read].ends_with(b"\n");
         self.is_finished = read == 0;
+        let advance = |quoting: Quoting, byte: &u8| quoting.advance(*byte, self.delimiter);
+        self.quoting = bytes[..read].iter().fold(self.quoting, advance);
         Ok(read)
     }
 }

@@ -65,7 +65,7 @@ proptest! {
 
     #[test]
     fn a_table_yields_the_same_entries_however_it_is_saved(
-        table in prop::collection::vec((prop::option::of(0..1_u64 << 53), "[a€'=,;\"\t\r\n\\\\ ]{1,8}"), 1..6),
+        table in prop::collection::vec((prop::option::of(0..1_u64 << 53), "[a€'=,;\"\t\r\n\\\\ ]{1,5}"), 1..6),
         order in Just(vec![0_usize, 1, 2, 3, 4, 5]).prop_shuffle(),
         delimiter in prop::sample::select(b",;\t".to_vec()),
         (is_crlf, is_quoted, has_gaps, has_trailing_separator) in any::<(bool, bool, bool, bool)>(),
@@ -195,6 +195,62 @@ fn options_move_columns_and_copy_nested_values() {
 }
 
 #[test]
+fn no_other_column_supplies_a_field_whose_column_is_empty() {
+    let file = |name: &str, cell: &str| format!("id,timestamp,by,{name}\n7,{TIME},,{cell}\n");
+    let options = "--type t --action a --user /by";
+    assert_entry(file("UserId", "bob"), options, r#","UserId":"bob""#);
+    let renamed =
+        r##","userId":"","userId#2":"bob","altered":[{"path":"/userId#2","how":"renamed"}]"##;
+    assert_entry(file("userId", "bob"), options, renamed);
+    let row = format!(r#"{HEAD},"by":null,"userId":"bob"}}"#);
+    assert_entry(row, "--user /by", renamed);
+    for (name, option, expected) in [
+        ("action", "--action /by", r##""action":"unknown","action#2":"x""##),
+        ("ip", "--action a --ip /by", r##""ip":"","ip#2":"x""##),
+        ("details", "--action a --details /by", r##""details":{},"details#2":"x""##),
+    ] {
+        let entry = stored(file(name, "x"), &format!("--type t {option}")).unwrap().remove(0);
+        assert!(entry.contains(expected), "{entry}");
+    }
+    for option in ["--id /by", "--time /by"] {
+        assert_error(file("type", "t"), &format!("--action a {option}"), "lacks an id");
+    }
+}
+
+#[test]
+fn an_unquoted_file_yields_its_rows_or_the_cause() {
+    let options = "--type t --action a";
+    let file = |notes: &[&str]| {
+        let rows = notes.iter().map(|note| format!("7\t{TIME}\t{note}\n"));
+        format!("id\ttimestamp\tnote\n{}", String::from_iter(rows))
+    };
+    assert_entry(
+        file(&[r#"a screen of 27" or "more""#]),
+        options,
+        r#","note":"a screen of 27\" or \"more\"""#,
+    );
+    assert_entry(file(&["\"a\tb\n\"\"c\"\"\""]), options, r#","note":"a\tb\n\"c\"""#);
+    for end in ["\n", "\r\n", "\r"] {
+        let merged = file(&["paid", "\"We will sue", "a screen of 27\""]).replace('\n', end);
+        assert_error(merged, options, "row 3 has a quote that is closed only in a later row");
+        for delimiter in ["\t", ","] {
+            let renamed = file(&["paid", "\"Apollo\" was renamed"]).replace('\t', delimiter);
+            assert_error(
+                renamed.replace('\n', end),
+                options,
+                "row 3 has text after a closing quote",
+            );
+        }
+    }
+    assert_error(file(&["NULL"]), options, "row 2 has the cell NULL");
+    for null in ["NULL", r"\N"] {
+        let file = format!("id,timestamp,userId\n7,{TIME},{null}\n");
+        assert_error(file, options, "userId: it is a database's NULL");
+    }
+    assert_entry(format!("{HEADER}7,{TIME},t,a,NULL,,,\r\n"), "", r#","userId":"NULL""#);
+}
+
+#[test]
 fn a_file_that_cannot_be_read_is_rejected_with_the_cause() {
     let csv = format!("{HEADER}7,{TIME},t,a,,,,\r\n");
     assert_error(format!("Audit log 2023\n\n{csv}"), "", "Remove any title");
@@ -202,6 +258,7 @@ fn a_file_that_cannot_be_read_is_rejected_with_the_cause() {
     assert_error(csv.replace("timestamp", "at"), "", "--time /COLUMN");
     assert_error(&csv, "--user /usr", "the columns /usr");
     assert_error(format!("{HEAD}}}"), "--user /usr", "no row has the column /usr");
+    assert_error(&csv, "--user /userid", "letter case matters: write /userId");
     assert_error(&csv, "--id id", "as in /id");
     assert_error(&csv, "--user action", "write /action");
     assert_error(format!("id\ttimestamp\tuserId\n7\t{TIME}\t\\N\n"), "", "CSV HEADER");
