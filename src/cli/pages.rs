@@ -10,7 +10,7 @@ use crate::Error;
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Pages {
     /// Maximum number of results to show.
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, alias = "limit", value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) max: u64,
     /// Show all results.
     #[arg(long, conflicts_with = "max")]
