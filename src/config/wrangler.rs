@@ -1,7 +1,7 @@
 //! Reads the bindings of an unmodified `wrangler.toml`, `wrangler.json` or `wrangler.jsonc`.
 //!
-//! wrangler's own rules apply: an environment's bindings replace the top level's, its migrations or exports replace
-//! them only if it has some, and its script is `{name}-{environment}` unless it has a name. Everything else in the file
+//! wrangler's own rules apply: an environment's bindings replace the top level's, it inherits the migrations and
+//! the exports unless it has its own, and its script is `{name}-{environment}` unless it has a name. Everything else in the file
 //! is ignored.
 
 use std::collections::BTreeMap;
@@ -14,66 +14,61 @@ use tallykeep_http::bindings::{Binding, Bindings, Class};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 
 /// Parses the bindings of a wrangler file, for one of its environments or for its top level. Bindings of unsupported
-/// classes are omitted. A script with `ratelimits` gets the default binding of each class that it lacks.
+/// classes are omitted. A script with a rate limit binding, or without any supported binding, gets the default binding
+/// of each class that it lacks.
 ///
 /// # Errors
-/// If the text is not a valid wrangler file in TOML or JSON, the environment does not exist or has no supported
-/// bindings, a binding appears twice, or a binding names a class that its script does not define.
+/// If the text is not a valid wrangler file in TOML or JSON, the environment does not exist or omits the top level's
+/// bindings, a binding appears twice, or a binding names a class that its script deletes.
 pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings, String> {
     let script = WranglerFile::parse(text)?.into_script(environment)?;
-    let declared = &script.durable_objects.bindings;
-    let classes = script.list_classes();
+    let deleted = script.list_deleted_classes();
     let table = match environment {
         Some(name) => format!("env.{name}.durable_objects.bindings"),
         None => "durable_objects.bindings".to_owned(),
     };
-    if declared.is_empty() && script.ratelimits.is_empty() {
-        let hint = match environment {
-            Some(_) => ": an environment does not inherit the top level's",
-            None => "",
-        };
-        return Err(format!("there is no {table}{hint}"));
-    }
-    let mut list: Vec<Binding> = Vec::with_capacity(declared.len());
+    let mut list: Vec<Binding> = Vec::new();
     let mut left_out = Vec::new();
-    for one in declared {
+    for one in &script.durable_objects.bindings {
         let name = one.name.clone();
+        let Some(class) = Class::from_name(&one.class_name) else {
+            left_out.push(format!("{name} of the class {}", one.class_name));
+            continue;
+        };
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             return Err(format!("{table}: a name must have 1 to {NAME_BYTES_MAX} bytes"));
         }
         if list.iter().any(|other| other.name == name) {
             return Err(format!("{table}: the binding {name} appears twice"));
         }
-        let Some(class) = Class::from_name(&one.class_name) else {
-            left_out.push(format!("{name} of the class {}", one.class_name));
-            continue;
-        };
         if one.environment.is_some() {
             return Err(format!(
                 "{table}: the binding {name} has an environment; name the script that it is \
                  deployed as instead: script_name = \"SCRIPT-ENVIRONMENT\""
             ));
         }
-        check_class(&classes, class, one.script_name.as_deref(), script.name.as_deref())
-            .map_err(|why| format!("{table}: the binding {name} {why}"))?;
+        // If the file has no name, any script name could refer to its own script.
+        let may_be_own =
+            one.script_name.is_none() || script.name.is_none() || one.script_name == script.name;
+        if may_be_own && let Some(step) = deleted.get(class.name()) {
+            let class = class.name();
+            return Err(format!(
+                "{table}: the binding {name} is of the class {class}, which {step} deletes"
+            ));
+        }
         let script_name = one.script_name.as_ref().or(script.name.as_ref()).ok_or_else(|| {
             format!("{table}: the binding {name} has no script_name, and the file has no name")
         })?;
         list.push(Binding::new(name, class, script_name));
     }
-    if !script.ratelimits.is_empty() {
+    if list.is_empty() || script.has_rate_limits() {
         // Cloudflare's `ratelimit` bindings count in a `RateLimiter`, and operators need the admin audit log.
         for default in Bindings::default_for(script.name.as_deref().unwrap_or_default()).iter() {
             if list.iter().all(|one| one.class != default.class && one.name != default.name) {
-                script.name.as_ref().ok_or("the file has ratelimits, but no name")?;
+                script.name.as_ref().ok_or("the file has no name")?;
                 list.push(default.clone());
             }
         }
-    }
-    if list.is_empty() {
-        let left_out = left_out.join(", ");
-        let served = Class::ALL_NAMES;
-        return Err(format!("{table}: there is only {left_out}, and tallykeep serves {served}"));
     }
     Ok(Bindings::new(list, left_out))
 }
@@ -95,8 +90,10 @@ struct WranglerScript {
     durable_objects: DurableObjects,
     #[serde(default)]
     ratelimits: Vec<IgnoredAny>,
+    #[serde(default)]
+    r#unsafe: UnsafeSection,
     migrations: Option<Vec<Migration>>,
-    /// The exported classes, keyed by name. Newer files use this field instead of `migrations`.
+    /// The exports, keyed by name. Newer files declare their classes here instead of in `migrations`.
     exports: Option<BTreeMap<String, Export>>,
 }
 
@@ -112,6 +109,18 @@ struct WranglerBinding {
     class_name: String,
     script_name: Option<String>,
     environment: Option<String>,
+}
+
+/// The section in which wrangler takes bindings that have no section of their own yet.
+#[derive(Default, Deserialize)]
+struct UnsafeSection {
+    #[serde(default)]
+    bindings: Vec<UnsafeBinding>,
+}
+
+#[derive(Deserialize)]
+struct UnsafeBinding {
+    r#type: Option<String>,
 }
 
 /// One step in the history of a script's classes.
@@ -164,30 +173,36 @@ impl WranglerFile {
             let known = if known.is_empty() { "none".into() } else { known.join(", ") };
             format!("there is no env.{environment}; there are: {known}")
         })?;
-        if own.exports.is_none() && own.migrations.is_none() {
-            own.exports = self.top.exports;
-            own.migrations = self.top.migrations;
+        if self.top.has_supported_binding() && !own.has_supported_binding() {
+            return Err(format!(
+                "env.{environment} has no binding that tallykeep serves: an environment does not inherit the top level's"
+            ));
         }
+        own.exports = own.exports.or(self.top.exports);
+        own.migrations = own.migrations.or(self.top.migrations);
         own.name = own.name.or_else(|| Some(format!("{}-{environment}", self.top.name?)));
         Ok(own)
     }
 }
 
-/// The classes of a script by name. One that was deleted or renamed has the responsible migration or export.
-type Classes<'a> = BTreeMap<&'a str, Option<String>>;
+/// The classes that a script has deleted or renamed, each with the responsible migration or export.
+type DeletedClasses<'a> = BTreeMap<&'a str, String>;
 
 impl WranglerScript {
-    /// Returns the classes in the script's exports, or else those that result from its migrations.
-    fn list_classes(&self) -> Classes<'_> {
-        let mut classes = Classes::new();
-        if let Some(exports) = &self.exports {
-            for (name, Export { state }) in exports {
-                let exists =
-                    matches!(state.as_deref(), None | Some("created" | "expecting-transfer"));
-                classes.insert(name, (!exists).then(|| format!("exports.{name}")));
-            }
-            return classes;
-        }
+    /// Returns true if the script binds Cloudflare's rate limiter, in the current form or the earlier one.
+    fn has_rate_limits(&self) -> bool {
+        let mut earlier = self.r#unsafe.bindings.iter();
+        !self.ratelimits.is_empty() || earlier.any(|one| one.r#type.as_deref() == Some("ratelimit"))
+    }
+
+    /// Returns true if the script declares a binding that tallykeep serves.
+    fn has_supported_binding(&self) -> bool {
+        let mut objects = self.durable_objects.bindings.iter();
+        self.has_rate_limits() || objects.any(|one| Class::from_name(&one.class_name).is_some())
+    }
+
+    fn list_deleted_classes(&self) -> DeletedClasses<'_> {
+        let mut classes = DeletedClasses::new();
         for (number, migration) in self.migrations.iter().flatten().enumerate() {
             let which = match &migration.tag {
                 Some(tag) => format!("the migration {tag:?}"),
@@ -195,36 +210,22 @@ impl WranglerScript {
             };
             let renamed = &migration.renamed_classes;
             let deleted = renamed.iter().map(|step| &step.from).chain(&migration.deleted_classes);
-            classes.extend(deleted.map(|name| (name.as_str(), Some(which.clone()))));
+            classes.extend(deleted.map(|name| (name.as_str(), which.clone())));
             let created = (renamed.iter().map(|step| &step.to))
                 .chain(migration.transferred_classes.iter().map(|step| &step.to))
                 .chain(&migration.new_classes)
                 .chain(&migration.new_sqlite_classes);
-            classes.extend(created.map(|name| (name.as_str(), None)));
+            for name in created {
+                classes.remove(name.as_str());
+            }
+        }
+        for (name, Export { state }) in self.exports.iter().flatten() {
+            match state.as_deref() {
+                None | Some("created" | "expecting-transfer") => classes.remove(name.as_str()),
+                Some(_) => classes.insert(name, format!("exports.{name}")),
+            };
         }
         classes
-    }
-}
-
-/// Checks that the class of a binding exists. Classes of other Worker scripts cannot be checked, and are accepted.
-/// However, if the file has no `name`, any script name could refer to the file's own script. A class that the file
-/// deletes is then rejected for every script.
-fn check_class(
-    classes: &Classes<'_>,
-    class: Class,
-    script_name: Option<&str>,
-    own_name: Option<&str>,
-) -> Result<(), String> {
-    let class = class.name();
-    let own = script_name.is_none() || script_name == own_name;
-    match classes.get(class) {
-        Some(Some(migration)) if own || own_name.is_none() => {
-            Err(format!("is of the class {class}, which {migration} deletes"))
-        }
-        None if own => {
-            Err(format!("is of the class {class}, which neither migrations nor exports create"))
-        }
-        _ => Ok(()),
     }
 }
 
@@ -346,7 +347,7 @@ mod tests {
         // As in wrangler, an environment does not inherit the top-level bindings, so an empty
         // environment is rejected.
         let empty = rejection(&text, Some("empty"));
-        assert!(empty.contains("env.empty.durable_objects.bindings"), "{empty}");
+        assert!(empty.contains("env.empty has no binding"), "{empty}");
         let unknown = rejection(&text, Some("prod"));
         assert!(unknown.contains("env.prod") && unknown.contains("staging"), "{unknown}");
     }
@@ -373,8 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_binding_is_rejected_if_the_migrations_delete_or_never_create_its_class() {
-        assert!(rejection(&own(""), None).contains("neither migrations nor exports"));
+    fn a_binding_is_rejected_if_the_migrations_delete_its_class() {
         let deleted = own(&format!(
             "{MIGRATIONS}[[migrations]]\ntag = \"v2\"\ndeleted_classes = [\"AuditLogger\"]"
         ));
@@ -445,9 +445,44 @@ mod tests {
               { "name": "API", "namespace_id": "1001", "simple": { "limit": 100, "period": 60 } },
             ] }"#;
         assert_eq!(keys(jsonc, None), defaults("gate"));
-        assert_eq!(rejection(RATELIMITS, None), "the file has ratelimits, but no name");
-        let none = rejection("name = \"gate\"\nratelimits = []", None);
-        assert!(none.contains("no durable_objects.bindings"), "{none}");
+        assert_eq!(rejection(RATELIMITS, None), "the file has no name");
+    }
+
+    #[test]
+    fn a_wrangler_file_is_not_rejected_for_a_part_that_the_node_does_not_use() {
+        let earlier =
+            RATELIMITS.replace("[[ratelimits]]", "[[unsafe.bindings]]\ntype = \"ratelimit\"");
+        let other = "[[durable_objects.bindings]]\nname = \"\"\nclass_name = \"Room\"\n";
+        let log =
+            "[[durable_objects.bindings]]\nname = \"AUDIT_LOGGER\"\nclass_name = \"AuditLogger\"\n";
+        for (rest, environment, script) in [
+            (String::new(), None, "gate"),
+            (earlier.clone(), None, "gate"),
+            (format!("{earlier}{log}"), None, "gate"),
+            (other.to_owned(), None, "gate"),
+            (format!("{other}[env.test]"), Some("test"), "gate-test"),
+            (format!("{log}{}", earlier.replace("[[", "[[env.test.")), Some("test"), "gate-test"),
+        ] {
+            let mut keys = keys(&format!("name = \"gate\"\n{rest}"), environment);
+            keys.sort();
+            let (log, limiter) = (format!("{script}-AuditLogger"), format!("{script}-RateLimiter"));
+            assert_eq!(keys, pairs([("AUDIT_LOGGER", &log), ("RATE_LIMITER", &limiter)]), "{rest}");
+        }
+        let export = "[exports.Cached]\ntype = \"worker\"\n";
+        for rest in [String::new(), export.to_owned(), format!("{MIGRATIONS}{export}")] {
+            assert_eq!(keys(&own(&rest), None), keys(&own(MIGRATIONS), None));
+        }
+    }
+
+    #[test]
+    fn an_environment_with_exports_inherits_the_migrations() {
+        let text = own(r#"
+            migrations = [{ tag = "v2", deleted_classes = ["RateLimiter"] }]
+            [env.test]
+            exports.Cached.type = "worker"
+            durable_objects.bindings = [{ name = "LIMITS", class_name = "RateLimiter" }]
+        "#);
+        assert!(rejection(&text, Some("test")).contains("\"v2\" deletes"));
     }
 
     #[test]
@@ -466,7 +501,6 @@ mod tests {
     #[test]
     fn invalid_wrangler_files_are_rejected() {
         assert!(rejection("name = ", None).contains("TOML"));
-        assert!(rejection("name = \"gate\"", None).contains("no durable_objects.bindings"));
         let one = r#"[[durable_objects.bindings]]
             name = "A"
             class_name = "RateLimiter"
@@ -476,8 +510,6 @@ mod tests {
         assert_eq!(twice, "durable_objects.bindings: the binding A appears twice");
         let elsewhere = format!("{one}environment = \"production\"");
         assert!(rejection(&elsewhere, None).contains("script_name = "));
-        let unknown = one.replace("RateLimiter", "Counter");
-        assert!(rejection(&unknown, None).contains("only A of the class Counter"));
         assert!(rejection("{\"name\": }", None).contains("line 1"));
         let nameless = one.replace("script_name = \"gate\"", "");
         let nameless = format!("{nameless}[[migrations]]\nnew_classes = [\"RateLimiter\"]");

@@ -18,9 +18,6 @@ tallykeep_primitives::named_enum! {
 }
 
 impl Class {
-    /// The names of all classes, for errors.
-    pub const ALL_NAMES: &str = "RateLimiter and AuditLogger";
-
     /// Returns the class with this name, if any.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|class| class.name() == name)
