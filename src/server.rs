@@ -569,10 +569,13 @@ pub(crate) async fn open_stores_unchecked(settings: &Settings) -> io::Result<Sto
     let purge_bytes = memory.snapshot_log_bytes;
     let open = move || {
         prepare_data_dir(&dir)?;
-        let state = StateStore::open(&dir.join("state"), options)?;
+        let state_dir = dir.join("state");
+        let lock = StateStore::lock(&state_dir)?;
+        // This comes first, because the incomplete snapshots that it removes may have filled the disk.
+        let snapshots = Snapshots::open(&dir)?;
+        let state = StateStore::open_locked(&state_dir, lock, options)?;
         let log = LogStore::open(&dir.join("log"), state.flushed(), purge_bytes)?;
         log.set_monitor(state.corruption_monitor());
-        let snapshots = Snapshots::open(&dir)?;
         state.set_snapshots(&snapshots);
         Ok((log, state, snapshots))
     };

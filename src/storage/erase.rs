@@ -8,7 +8,7 @@ use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, WriteBatch, properties};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, properties};
 
 use crate::rocks;
 use crate::space::disk_space;
@@ -62,7 +62,7 @@ pub(crate) fn erase_in_pieces(
         let piece = plan_piece(&files, &wanted, room_bytes, step_bytes);
         check_room(db, reserve_bytes + estimate_bytes(&files, piece, step_bytes))?;
         // After an earlier error, RocksDB refuses writes and compactions alike, but counts no further error.
-        db.write_without_wal(WriteBatch::default()).map_err(io::Error::other)?;
+        rocks::check_writable(db)?;
         compact(db, table.name(), piece)?;
         let next = [piece.last, &[0]].concat();
         ranges.retain(|range| range.0 != table || range.2 >= next);

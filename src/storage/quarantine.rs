@@ -18,6 +18,7 @@ use tallykeep_primitives::integrity::IntegrityFault;
 
 use super::files;
 use super::format::write_format;
+use super::snapshots::INCOMING;
 use super::space::disk_space;
 use crate::bounds::QUARANTINE_COPIES_MAX;
 
@@ -102,6 +103,15 @@ impl Quarantine {
         self.data.join(COPIES).exists()
     }
 
+    /// Removes incomplete snapshots, which could take the space that the rebuild needs.
+    ///
+    /// # Errors
+    /// If the data is in use, or the files cannot be removed.
+    pub fn remove_incoming(&self) -> io::Result<()> {
+        let _lock = self.lock_state()?;
+        files::remove_dir(&self.data.join(INCOMING))
+    }
+
     /// Checks that another copy may be quarantined, and that rebuilding the state would leave `reserve_bytes` free.
     ///
     /// # Errors
@@ -133,8 +143,7 @@ impl Quarantine {
         let fault = self
             .marked_fault()
             .ok_or_else(|| io::Error::other("the data is not marked as corrupt"))?;
-        let state = self.data.join("state");
-        let _lock = state.exists().then(|| files::lock_dir(&state)).transpose()?;
+        let _lock = self.lock_state()?;
         let last = self.list_copy_numbers()?.last().copied();
         let is_unfinished =
             |last: &u64| Self::new(&self.path_of_copy(*last)).marked_fault().is_none();
@@ -154,6 +163,12 @@ impl Quarantine {
             files::sync_dir(&self.data)?;
         }
         Ok(copy)
+    }
+
+    /// Locks out other processes, unless an interrupted move has taken the state away.
+    fn lock_state(&self) -> io::Result<Option<File>> {
+        let state = self.data.join("state");
+        state.exists().then(|| files::lock_dir(&state)).transpose()
     }
 
     fn path_of_copy(&self, number: u64) -> PathBuf {
@@ -246,6 +261,21 @@ mod tests {
         assert_eq!(fs::read(quarantine.path_of_copy(1).join("log/file")).unwrap(), b"1");
         fs::remove_dir_all(quarantine.path_of_copy(1)).unwrap();
         quarantine.check_capacity(0).unwrap();
+    }
+
+    #[test]
+    fn an_incomplete_snapshot_is_removed_unless_the_data_is_in_use() {
+        let data = TempDir::new().unwrap();
+        let quarantine =
+            create_untrusted_data(data.path(), &IntegrityFault::Corrupt("why".to_owned()));
+        let partial = data.path().join(INCOMING).join("0");
+        fs::create_dir_all(&partial).unwrap();
+        let lock = files::lock_dir(&data.path().join("state")).unwrap();
+        assert_eq!(quarantine.remove_incoming().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        assert!(partial.exists());
+        drop(lock);
+        quarantine.remove_incoming().unwrap();
+        assert!(!partial.exists());
     }
 
     #[test]

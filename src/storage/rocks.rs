@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use rocksdb::{ColumnFamily, DB, ErrorKind, LogLevel, Options};
+use rocksdb::{ColumnFamily, DB, ErrorKind, LogLevel, Options, WriteBatch};
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 
 use tallykeep_primitives::corruption::Corruption;
@@ -36,6 +36,12 @@ fn is_data_loss_error(message: &str) -> bool {
     let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
     has(&["While pread", "While reading", "for random read", "for sequentially read"])
         && has(&[files::IO_ERROR, "No such file"])
+}
+
+/// Fails while RocksDB refuses writes, as it does after a full disk until it has resumed by itself.
+pub(super) fn check_writable(db: &DB) -> io::Result<()> {
+    let written = db.write_without_wal(WriteBatch::default());
+    written.map_err(|error| to_io_error("write to", db.path(), &error))
 }
 
 /// Fails if the database has table files but has lost `CURRENT`, the file that names its `MANIFEST`. RocksDB would

@@ -192,6 +192,11 @@ pub trait StateStorage: View + SnapshotSource {
     /// If the state cannot be written.
     fn flush(&self) -> io::Result<()>;
 
+    /// Returns true if the last flush found the disk full. Commits then wait until a flush succeeds.
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+
     /// Flushes the tables and creates a RocksDB checkpoint in `dir`, which must not exist. Writes continue meanwhile.
     /// Returns the last Raft log entry that the checkpoint includes.
     ///
@@ -209,7 +214,7 @@ pub trait StateStorage: View + SnapshotSource {
     /// its manifest. Existing readers continue to see the old state. A crash at any point leaves either the old state
     /// or the new one.
     ///
-    /// Nothing may be committed meanwhile.
+    /// Nothing may be committed meanwhile. On a full disk, this waits for space.
     ///
     /// # Errors
     /// If the checkpoint cannot be opened. `InvalidInput` if it is behind the flushed state, because the log may

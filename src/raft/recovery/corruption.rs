@@ -101,6 +101,7 @@ pub async fn quarantine_when_safe(
         let quarantine = quarantine.clone();
         let reserve_bytes = settings.disk_reserve_bytes;
         let move_data = move || {
+            quarantine.remove_incoming()?;
             quarantine.check_capacity(reserve_bytes)?;
             quarantine.move_data()
         };

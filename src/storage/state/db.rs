@@ -480,6 +480,11 @@ impl StateDb {
         })
     }
 
+    /// See [`rocks::check_writable`].
+    pub(crate) fn check_writable(&self) -> io::Result<()> {
+        rocks::check_writable(&self.db).map_err(|error| self.monitor.report_if_corrupt(error))
+    }
+
     /// Flushes all tables atomically.
     pub(crate) fn flush(&self) -> io::Result<()> {
         let mut families: Vec<_> =

@@ -125,9 +125,23 @@ impl StateStore {
     /// If the state cannot be opened. `WouldBlock` if another process has it open. `Corruption` if it is corrupt, or if
     /// state directories exist but `CURRENT_STATE` does not.
     pub fn open(dir: &Path, options: StateOptions) -> io::Result<Self> {
+        Self::open_locked(dir, Self::lock(dir)?, options)
+    }
+
+    /// Creates `dir` if needed, and locks it. Only the holder of this lock may change the node's files.
+    ///
+    /// # Errors
+    /// If the directory cannot be created. `WouldBlock` if another process has locked it.
+    pub fn lock(dir: &Path) -> io::Result<File> {
         files::create_dirs(dir)?;
-        // Locked first: another process may be installing one of the states that are removed below.
-        let lock = files::lock_dir(dir)?;
+        files::lock_dir(dir)
+    }
+
+    /// Opens the state in `dir`, whose [`Self::lock`] the caller has taken.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_locked(dir: &Path, lock: File, options: StateOptions) -> io::Result<Self> {
         let there = files::list_numeric_names(dir)?;
         let number = match files::read_if_exists(&dir.join(CURRENT))? {
             Some(bytes) => std::str::from_utf8(&bytes)
@@ -228,7 +242,7 @@ impl StateStorage for StateStore {
         };
         let reclaimed: Vec<_> = effects.writes.iter().filter_map(is_reclaimed).collect();
         // Wait without the lock, so that the node can still be read and report its state.
-        if shared.is_disk_full.load(Ordering::Acquire) {
+        if self.is_disk_full() {
             run_in_place(|| retry_while_full(|| shared.flush()))?;
         }
         let due = {
@@ -298,6 +312,10 @@ impl StateStorage for StateStore {
         self.shared().flush()
     }
 
+    fn is_disk_full(&self) -> bool {
+        self.shared().is_disk_full.load(Ordering::Acquire)
+    }
+
     fn checkpoint(&self, dir: &Path) -> io::Result<StatePosition> {
         let whole = self.shared().enter_write_through()?;
         let marks = whole.run_flush(|db| db.checkpoint(dir))?;
@@ -318,15 +336,17 @@ impl StateStorage for StateStore {
         let shared = self.shared();
         let mut number = shared.number.lock().expect("the lock is not poisoned");
         let path = state_dir(&shared.dir, *number + 1);
-        files::remove_dir(&path)?;
-        let installed = shared.import_checkpoint(verified, &path).inspect_err(|_| {
-            // The next attempt or start removes what is left. Only the first error is returned.
-            let _ = files::remove_dir(&path);
+        let installed = retry_while_full(|| {
+            files::remove_dir(&path)?;
+            shared.import_checkpoint(verified, &path).inspect_err(|_| {
+                // The next attempt or start removes what is left. Only the first error is returned.
+                let _ = files::remove_dir(&path);
+            })
         })?;
         // If this fails, either state may be the current one on disk. So from here on the directory is kept, and its
         // number is never reused.
         *number += 1;
-        set_current_state(&shared.dir, *number)?;
+        retry_while_full(|| set_current_state(&shared.dir, *number))?;
         let index = installed.position().index;
         // Dropped after the lock is released: it may be the last handle, and closing takes time.
         let old = shared.write().replace(installed);
@@ -554,7 +574,9 @@ impl WriteThroughGuard<'_> {
     /// RocksDB (write-through mode) until a flush succeeds.
     fn run_flush<T>(&self, flush: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
         let mut has_failed = self.shared.flush.lock().unwrap_or_else(PoisonError::into_inner);
-        let done = flush(&self.db);
+        // RocksDB resumes only once no flush is scheduled (`DBImpl::ResumeImpl`), and until then each flush that it
+        // refuses stays scheduled for a second. So requesting flushes would keep it from ever resuming.
+        let done = self.db.check_writable().and_then(|()| flush(&self.db));
         // This comes first, because a commit may be waiting for space with the lock of the state.
         let is_full = done.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
         self.shared.is_disk_full.store(is_full, Ordering::Release);
