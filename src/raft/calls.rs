@@ -82,7 +82,7 @@ pub fn add_routes(
         inner.begin_snapshot(from, begin).await
     });
     router.register(SNAPSHOT_CHUNK, inner, async |inner, from, chunk| {
-        inner.transfers.write(from, chunk).await
+        inner.write_snapshot_chunk(from, chunk).await
     });
     let installing = (inner.clone(), Arc::new(before_install));
     router.register(SNAPSHOT_END, &installing, async |(inner, before_install), from, end| {

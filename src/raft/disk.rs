@@ -12,6 +12,8 @@
 //! | critical | less than half of the reserve | too little for checks |
 //! | full | less than a quarter of the reserve | it accepts no entries from the leader either, and no snapshots |
 //!
+//! A disk also counts as full while the state cannot be flushed, or the leader's snapshot does not fit above the reserve.
+//!
 //! A write needs a majority of nodes that have enough space for it. Otherwise every node rejects it before anything is
 //! changed. Reads still work. This module measures the level, and the supervisor acts on it.
 
@@ -19,7 +21,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use tallykeep_api_types::Disk;
 use tallykeep_runtime::background::blocking;
@@ -37,6 +39,15 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(2);
 /// On a low disk, a snapshot is replaced if that frees this much, or 1/64 of the reserve. Each snapshot purges the log,
 /// and a node that was down meanwhile may have no space to receive a snapshot. So it must be worth it.
 const RECLAIM_BYTES: u64 = 16 * 1024 * 1024;
+/// How long a refused snapshot counts. A leader offers it several times a second for as long as this node needs it.
+const REFUSAL_DURATION: Duration = Duration::from_secs(5);
+
+/// The refusal of a snapshot that did not fit above the reserve.
+#[derive(Clone, Copy)]
+pub(super) struct Refusal {
+    missing_bytes: u64,
+    at: Instant,
+}
 
 /// Classifies a disk's free space as ample, low or full. To avoid flapping, the disk needs extra free space to improve
 /// on its `previous` classification.
@@ -63,6 +74,33 @@ impl Inner {
         *self.disk.borrow()
     }
 
+    /// Returns how much more free space the snapshot needs that this node is refusing, if there is one.
+    pub(super) fn snapshot_missing_bytes(&self) -> Option<u64> {
+        let refusal = self.refusal.lock().filter(|it| it.at.elapsed() < REFUSAL_DURATION)?;
+        Some(refusal.missing_bytes)
+    }
+
+    /// Fails with `StorageFull` unless a snapshot of `bytes` fits above the reserve.
+    pub(super) async fn check_room_for_snapshot(&self, bytes: u64) -> io::Result<()> {
+        let dir = self.settings.dir.clone();
+        let space = blocking(move || disk_space(&dir)).await?;
+        let needed_bytes = bytes.saturating_add(self.settings.disk_reserve_bytes);
+        let missing_bytes = needed_bytes.saturating_sub(space.free);
+        let was_refusing = self.snapshot_missing_bytes().is_some();
+        *self.refusal.lock() =
+            (missing_bytes > 0).then(|| Refusal { missing_bytes, at: Instant::now() });
+        self.update_disk_status(space);
+        if missing_bytes == 0 {
+            return Ok(());
+        }
+        let missing_mb = missing_bytes.div_ceil(1_000_000);
+        let message = format!("the leader's snapshot needs {missing_mb} MB more free disk space");
+        if !was_refusing {
+            tracing::warn!(bytes, "{message}: this node catches up once there is room");
+        }
+        Err(io::Error::new(io::ErrorKind::StorageFull, message))
+    }
+
     /// Measures the disk's free space every [`POLL_INTERVAL`]. Runs until dropped.
     pub(super) async fn monitor_disk_space(&self) {
         let dir = &self.settings.dir;
@@ -85,6 +123,11 @@ impl Inner {
     pub(super) async fn reclaim_disk_space(&self) {
         loop {
             sleep(RECLAIM_INTERVAL).await;
+            if self.state.is_disk_full() {
+                // A full node accepts no entries, so no commit may be left to retry the flush.
+                let state = self.state.clone();
+                let _ = blocking(move || state.flush()).await;
+            }
             if self.disk_status() != Disk::Ample
                 && let Err(error) = self.reclaim_once().await
             {
@@ -137,7 +180,10 @@ impl Inner {
         let DiskSpace { free, size } = space;
         self.disk_free_bytes.store(free, Ordering::Relaxed);
         let reserve = self.settings.disk_reserve_bytes;
-        let level = disk_level(space, reserve, self.disk_status());
+        let level = match self.state.is_disk_full() || self.snapshot_missing_bytes().is_some() {
+            true => Disk::Full,
+            false => disk_level(space, reserve, self.disk_status()),
+        };
         match (self.disk.send_replace(level), level) {
             (previous, _) if previous == level => {}
             (Disk::Ample, Disk::Filling) => tracing::warn!(

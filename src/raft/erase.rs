@@ -99,7 +99,10 @@ impl Inner {
     /// Checks that no follower, other than a standby, needs an older snapshot or older log entries.
     fn check_no_voter_lags(&self) -> Result<(), EraseError> {
         let standbys = self.members().standbys;
-        let voters = self.peers.responsive_ids(|peer| !standbys.contains(&peer.id));
+        // A follower that refuses the snapshot is not catching up.
+        let voters = self.peers.responsive_ids(|peer| {
+            !standbys.contains(&peer.id) && peer.snapshot_missing_bytes.is_none()
+        });
         match self.lagging_followers().into_keys().find(|node| voters.contains(node)) {
             Some(node) => Err(Busy(format!("node {node} is catching up"))),
             None => Ok(()),

@@ -38,6 +38,7 @@ use super::consensus::log::{Log, SyncTracker, read_meta, write_meta};
 use super::consensus::network::{Network, PreVoteTieBreaker};
 use super::consensus::read::{LastRead, Reads};
 use super::consensus::transfers::IncomingSnapshots;
+use super::disk::Refusal;
 use super::membership::addresses::AddressBook;
 use super::membership::join::{
     self, DurableWatermark, Gate, JoinExit, JoinState, PeerRecord, PeerWatermarks,
@@ -104,6 +105,8 @@ pub(crate) struct Inner {
     pub(super) disk: watch::Sender<Disk>,
     /// The free disk space at the last measurement.
     pub(super) disk_free_bytes: AtomicU64,
+    /// Set if the last snapshot that a leader offered did not fit.
+    pub(super) refusal: Mutex<Option<Refusal>>,
     /// The index up to which the log is purged, or must be purged without waiting for followers. A transfer to a
     /// follower that needs these entries is abandoned.
     pub(super) discarded: watch::Sender<u64>,
@@ -219,6 +222,7 @@ impl Node {
                 verdict,
                 disk: watch::Sender::new(Disk::Ample),
                 disk_free_bytes: AtomicU64::default(),
+                refusal: Mutex::default(),
                 discarded,
                 catch_ups,
                 log,

@@ -154,6 +154,7 @@ impl Inner {
             memory: PeerRecord::default(),
             took_over,
             stated_retention: self.stated_retention.get().cloned(),
+            snapshot_missing_bytes: self.snapshot_missing_bytes(),
         }
     }
 
@@ -214,6 +215,7 @@ impl Inner {
                 applied: status.as_ref().and_then(|status| status.applied),
                 ready: status.as_ref().is_some_and(|status| status.ready),
                 disk: status.as_ref().map(|status| status.disk),
+                snapshot_missing_bytes: status.as_ref().and_then(|it| it.snapshot_missing_bytes),
                 disk_hangs: status.as_ref().map(|status| status.disk_hangs),
                 sync_wait_ms: status.as_ref().map(|status| status.sync_wait_ms),
                 reaches: status.as_ref().map(|status| status.reaches.iter().copied().collect()),

@@ -341,6 +341,7 @@ fn messages() -> Vec<Seed> {
         release: "0.6.0".to_owned(),
         took_over: false,
         stated_retention: None,
+        snapshot_missing_bytes: None,
         version_max: 3,
         join: JoinReport {
             folder: 0xa5,

@@ -124,6 +124,9 @@ pub struct Node {
     pub ready: bool,
     /// How much free space the node's disk has.
     pub disk: Option<Disk>,
+    /// How much more free disk space the node needs for the leader's snapshot. Missing unless it refuses that snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_missing_bytes: Option<u64>,
     /// Whether an fsync of the node's Raft log has been blocked for several seconds.
     pub disk_hangs: Option<bool>,
     /// How long each of the node's last three writes has at least waited for its fsync, in ms.
@@ -192,7 +195,7 @@ tallykeep_primitives::named_enum! {
         Low = "low",
         /// Less than half of the reserve is free, which is too little for checks as well.
         Critical = "critical",
-        /// Less than a quarter of the reserve is free.
+        /// Less than a quarter of the reserve is free, or too little to write the state or to receive the leader's snapshot.
         Full = "full",
     }
 }

@@ -7,7 +7,7 @@ use tallykeep_api_types::Disk;
 use tallykeep_primitives::integrity::IntegrityFault;
 
 use super::apply::Progress;
-use super::snapshot::{BeginSnapshot, EndSnapshot};
+use super::snapshot::{BeginSnapshot, Chunk, EndSnapshot};
 use crate::consensus::snapshot;
 use crate::node::Inner;
 use crate::wire::{AppendReply, AppendRequest, Vote};
@@ -25,9 +25,16 @@ impl Inner {
 
     pub(crate) async fn begin_snapshot(&self, from: u64, begin: BeginSnapshot) -> io::Result<()> {
         self.gate.check_may_follow(begin.vote.term)?;
-        self.check_disk_not_full()?;
+        self.transfers.abandon(from).await?;
+        self.check_room_for_snapshot(begin.manifest.total_bytes()).await?;
         tracing::info!(from, files = begin.manifest.files.len(), "receiving a snapshot");
         self.transfers.begin(from, begin.manifest).await
+    }
+
+    pub(crate) async fn write_snapshot_chunk(&self, from: u64, chunk: Chunk) -> io::Result<()> {
+        // Another program may have taken the room since the transfer began.
+        self.check_disk_not_full()?;
+        self.transfers.write(from, chunk).await
     }
 
     pub(crate) async fn end_snapshot(

@@ -45,6 +45,16 @@ impl IncomingSnapshots {
         Ok(())
     }
 
+    /// Removes the files of the transfer from node `from`, if there is one.
+    pub(crate) async fn abandon(&self, from: u64) -> io::Result<()> {
+        let Some(transfer) = self.by_peer.lock().remove(&from) else { return Ok(()) };
+        blocking(move || {
+            drop(transfer);
+            Ok(())
+        })
+        .await
+    }
+
     /// Writes one chunk of the snapshot that node `from` is sending.
     ///
     /// # Errors

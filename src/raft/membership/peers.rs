@@ -103,6 +103,9 @@ pub struct Status {
     /// Whether the node has taken over with `recover`.
     #[serde(default)]
     pub took_over: bool,
+    /// How much more free disk space the node needs for the leader's snapshot, while it refuses that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_missing_bytes: Option<u64>,
     /// What the node's configuration file states about keeping entries. `None` until the node has read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stated_retention: Option<StatedRetention>,
@@ -572,6 +575,7 @@ pub(crate) mod tests {
             release: "0.6.0".to_owned(),
             took_over: false,
             stated_retention: None,
+            snapshot_missing_bytes: None,
             version_max: VERSION_SERVED_MIN,
             standbys: BTreeSet::new(),
             standby_lags_ms: BTreeMap::new(),

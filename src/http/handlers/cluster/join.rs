@@ -324,6 +324,7 @@ mod tests {
             disk_hangs: None,
             sync_wait_ms: None,
             took_over: None,
+            snapshot_missing_bytes: None,
             reaches: is_up.then(|| reaches.to_vec()),
             release: None,
             version_max: None,

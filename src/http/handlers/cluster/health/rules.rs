@@ -170,6 +170,12 @@ impl Findings {
                 None | Some(Disk::Ample) => {}
                 Some(Disk::Filling) => self.add(DiskFilling, id, "the disk is filling up"),
                 Some(Disk::Low) => self.add(DiskReserveReached, id, "the disk is nearly full"),
+                Some(Disk::Full) if let Some(bytes) = node.snapshot_missing_bytes => {
+                    let missing_mb = bytes.div_ceil(1_000_000);
+                    let message =
+                        format!("the disk needs {missing_mb} MB more for the leader's snapshot");
+                    self.add(DiskReserveReached, id, message)
+                }
                 Some(Disk::Critical | Disk::Full) => {
                     self.add(DiskReserveReached, id, "the disk is full")
                 }

@@ -140,6 +140,12 @@ const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
     (|it| (it.cluster.status.version, it.peer().version_max) = (1, Some(1)), UpgradeUnfinished, None, "node 2"),
     (|it| it.peer().disk = Some(Disk::Filling), DiskFilling, Some(2), "filling"),
     (|it| it.peer().disk = Some(Disk::Low), DiskReserveReached, Some(2), "nearly full"),
+    (
+        |it| (it.peer().disk, it.peer().snapshot_missing_bytes) = (Some(Disk::Full), Some(1_500_000)),
+        DiskReserveReached,
+        Some(2),
+        "needs 2 MB more",
+    ),
     (|it| it.peer().sync_wait_ms = Some(300), DiskSlow, Some(2), "over 250ms to sync"),
     (|it| it.peer().disk_hangs = Some(true), DiskFails, Some(2), "hangs"),
     (|it| it.own.disk = Err("timed out".into()), DiskFails, Some(1), "timed out"),
