@@ -203,9 +203,12 @@ pub struct TailedRequest {
     /// Whether the check was allowed, but a soft limit would have denied it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub would_deny: bool,
-    /// Why the check was denied.
+    /// Why the check was denied. A check that was denied only because of another in its atomic batch has no reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<DenialReason>,
+    /// The code of the error with which the whole request failed, such as `token_rate_limited`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
     /// The time from the request headers to the response headers, in ms, with a precision of 1 µs.
     pub duration_ms: f64,
     /// The request's id, as in `X-Request-Id`.

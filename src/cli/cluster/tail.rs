@@ -221,6 +221,10 @@ fn format_request(request: &TailedRequest) -> String {
     }
     if request.would_deny {
         line.push_str("  (would deny)");
+    } else if let Some(code) = &request.code {
+        line.extend(["  (", &sanitize(code), ")"]);
+    } else if *status == 429 && request.identifier.is_some() && request.reason.is_none() {
+        line.push_str("  (denied with its batch)");
     }
     line
 }
@@ -249,9 +253,14 @@ mod tests {
     fn the_tail_command_prints_each_request_on_one_line_with_control_characters_escaped() {
         let json = r#"{"time":0,"node":2,"method":"POST","endpoint":"/check","binding":"B",
             "class":"RateLimiter","name":"w\u001b","id":null,"identifier":"u","status":429,
-            "durationMs":1.5,"requestId":"r"}"#;
+            "reason":"rate_limited","durationMs":1.5,"requestId":"r"}"#;
         let expected =
             "1970-01-01T00:00:00.000Z  2  429  1.5ms  POST /check  B  RateLimiter  w\\u{1b}  u";
-        assert_eq!(format_request(&serde_json::from_str(json).unwrap()), expected);
+        let mut request = serde_json::from_str(json).unwrap();
+        assert_eq!(format_request(&request), expected);
+        request.reason = None;
+        assert_eq!(format_request(&request), format!("{expected}  (denied with its batch)"));
+        request.code = Some("token_rate_limited".to_owned());
+        assert_eq!(format_request(&request), format!("{expected}  (token_rate_limited)"));
     }
 }

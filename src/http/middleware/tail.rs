@@ -21,7 +21,7 @@ use tallykeep_primitives::error::Result;
 use tallykeep_runtime::metrics::metrics;
 
 use crate::base::budget::{Budget, Client, Permit};
-use crate::base::error::LoggedStatus;
+use crate::base::error::{Cause, LoggedStatus};
 use crate::base::request_id::RequestId;
 use crate::bounds::{TAIL_QUEUE_MAX, TAILS_MAX};
 use crate::routing::target::Target;
@@ -154,6 +154,7 @@ impl Tail {
             status: LoggedStatus::for_response(response).as_u16(),
             would_deny: false,
             reason: None,
+            code: response.extensions().get().map(|cause: &Cause| cause.code.as_str().to_owned()),
             duration_ms: elapsed.as_micros() as f64 / 1000.0,
             request_id: request_id.as_str().to_owned(),
         };

@@ -123,6 +123,7 @@ mod tests {
             status,
             would_deny: false,
             reason: None,
+            code: None,
             duration_ms: 0.1,
             request_id: "r".into(),
         }
