@@ -731,7 +731,7 @@ pub struct StoreResponse {
     /// Always `true`.
     pub success: bool,
     /// The new limits that inherit no count from the previous limits, and so start from zero. Omitted if there are
-    /// none.
+    /// none. While the type has open periods, metered limits are not listed, because they may continue one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub from_zero: Vec<String>,
     /// Only in a dry run: all reasons why the change needs a confirmation, as text. Empty if it needs none.

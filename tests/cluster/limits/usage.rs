@@ -357,7 +357,7 @@ async fn recreated_policy_does_not_report_continuing_usage_as_starting_from_zero
     let api = cluster.api();
     let put = "policy put api calls=100/300days,metered";
     let (_, _, notice) = cluster.command(put).await;
-    assert!(notice.contains("counts from zero"), "{notice}");
+    assert_eq!(notice, "");
     charge(api, "heidi", 30).await;
 
     cluster.command_ok("policy delete api --yes").await;

@@ -172,13 +172,13 @@ pub(crate) async fn put(
     descriptor::check_type(&target.type_)
         .map_err(|why| Error::invalid_field(format!("type: {why}")))?;
     let read = |view: &dyn View| {
+        let totals = TypeTotals::load(view, target.binding.namespace.id(), &target.type_)?;
         let Some(old) = target.find(view)? else {
-            let totals = TypeTotals::load(view, target.binding.namespace.id(), &target.type_)?;
             let from_zero =
                 restarts::list_for_first_policy(&target.type_, &policy.limits, totals.open_periods);
             return Ok((from_zero, Vec::new()));
         };
-        let from_zero = restarts::list_for_change(&old.limits, &policy.limits);
+        let from_zero = restarts::list_for_change(&old.limits, &policy.limits, totals.open_periods);
         let change = Change::Limits(&policy.limits);
         Ok((from_zero, confirmation::list_reasons(view, &target.to_stored(old), change)?))
     };

@@ -3,26 +3,27 @@
 use tallykeep_primitives::descriptor;
 use tallykeep_primitives::limit::Limit;
 
-/// Lists the limits of `after` whose counts start from zero when they replace `before`.
-pub(super) fn list_for_change(before: &[Limit], after: &[Limit]) -> Vec<String> {
+/// Lists the limits of `after` whose counts are certain to start from zero when they replace `before`.
+pub(super) fn list_for_change(before: &[Limit], after: &[Limit], open_periods: u64) -> Vec<String> {
     let is_new =
         |new: &&Limit| !before.is_empty() && !before.iter().any(|old| new.continues_count(old));
-    after.iter().filter(is_new).map(Limit::to_string).collect()
+    list_certain(after.iter().filter(is_new), open_periods)
 }
 
-/// Lists the limits of a type's first policy whose counts start from zero. Metered limits
-/// do, unless a deleted policy of the type has left `open_periods`, whose usage may continue. Other limits inherit the
-/// counts of earlier checks with a `config`, unless the type matches a specific Envoy descriptor value: such descriptors
-/// were previously counted under another type.
+/// Lists the limits of a type's first policy whose counts restart. That happens only if the type matches a specific Envoy
+/// descriptor value, because such descriptors were previously counted under another type.
 pub(super) fn list_for_first_policy(
     type_: &str,
     limits: &[Limit],
     open_periods: u64,
 ) -> Vec<String> {
-    let is_new = |limit: &&Limit| {
-        if limit.metered { open_periods == 0 } else { descriptor::constrains_values(type_) }
-    };
-    limits.iter().filter(is_new).map(Limit::to_string).collect()
+    list_certain(limits.iter().filter(|_| descriptor::constrains_values(type_)), open_periods)
+}
+
+/// Omits the metered limits if the type has `open_periods`. A period outlives its limit, and any later limit with the same
+/// name may continue it.
+fn list_certain<'a>(new: impl Iterator<Item = &'a Limit>, open_periods: u64) -> Vec<String> {
+    new.filter(|limit| !limit.metered || open_periods == 0).map(Limit::to_string).collect()
 }
 
 #[cfg(test)]
@@ -30,10 +31,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_response_to_a_new_policy_lists_the_limits_that_do_not_inherit_existing_usage() {
+    fn a_first_policy_restarts_only_counts_that_another_type_had() {
         let limits = ["5/1h", "a=5/1h,metered"].map(|limit| limit.parse().unwrap());
-        assert_eq!(list_for_first_policy("web/path", &limits, 0), ["a=5/1h,metered"]);
+        assert_eq!(list_for_first_policy("web/path", &limits, 0), [""; 0]);
         assert_eq!(list_for_first_policy("web/path=a*", &limits, 0), ["5/1h", "a=5/1h,metered"]);
+    }
+
+    #[test]
+    fn a_metered_limit_that_may_continue_an_open_period_is_not_listed() {
+        let before = ["b=5/1h,metered".parse().unwrap()];
+        let after = ["5/1h", "a=5/1h,metered"].map(|limit| limit.parse().unwrap());
+        assert_eq!(list_for_change(&before, &after, 1), ["5/1h"]);
     }
 
     #[test]
@@ -59,7 +67,7 @@ mod tests {
             ),
             ("1/1h", "1/1h,token-bucket", "1/1h,token-bucket"),
         ] {
-            let restarted = list_for_change(&limits(before), &limits(after));
+            let restarted = list_for_change(&limits(before), &limits(after), 0);
             assert_eq!(restarted.join(" "), from_zero, "{before} to {after}");
         }
     }
