@@ -224,8 +224,12 @@ impl Page<'_> {
                 statement.plan.clone_from(&rule.terms.plan);
             }
             let Statement { allowance, total, .. } = statement;
-            let has_reached =
-                |percent| i128::from(total) * 100 >= i128::from(allowance) * i128::from(percent);
+            let has_credits = statement.credits.as_ref().is_some_and(|credits| credits.closing > 0);
+            let has_reached = |percent| match allowance {
+                // A prepaid limit has no allowance to take a share of. It is reached when its credits run out.
+                0 if has_credits => percent == 0,
+                _ => i128::from(total) * 100 >= i128::from(allowance) * i128::from(percent),
+            };
             if self.selects(&statement) && self.query.percent_min.is_none_or(has_reached) {
                 let type_ = type_.clone();
                 let identifier = identifier.to_owned();
