@@ -2,6 +2,7 @@
  * Sends requests to the node that serves the page. Paths are relative, so that they work behind a proxy's path prefix.
  */
 
+import { setClock } from "./clock.js";
 import { parseExact } from "./exact.js";
 import { viewSignal } from "./lifetime.js";
 import * as token from "./token.js";
@@ -25,11 +26,12 @@ const UNAUTHORIZED = { status: 401, title: "Unauthorized", detail: "A valid toke
  */
 export const access = {};
 
-/** Updates `access`. */
+/** Updates `access`, and sets the clock. */
 export async function loadAccess(signal) {
-  const { needsToken, ...found } = await getJson("ui/access", { signal });
+  const { needsToken, now, ...found } = await getJson("ui/access", { signal });
   if (needsToken) throw rejectToken(UNAUTHORIZED, token.current());
   Object.assign(access, found);
+  setClock(now);
 }
 
 /** Ends the session if it still uses `bearer`, and returns the error for `problem`. */

@@ -9,6 +9,7 @@ import { startLoading } from "./load.js";
 import { problemBox } from "./problem.js";
 import * as recorder from "./recorder.js";
 import { link, navigate, parseHash } from "./router.js";
+import { installSignOut, signOut } from "./sign-out.js";
 import * as token from "./token.js";
 import * as audit from "./views/audit.js";
 import * as blocks from "./views/blocks.js";
@@ -35,7 +36,7 @@ const search = document.getElementById("search");
 const sections = document.getElementById("sections");
 const whereabouts = document.getElementById("whereabouts");
 const trouble = document.getElementById("trouble");
-const signOut = document.getElementById("sign-out");
+const signOutButton = document.getElementById("sign-out");
 
 const viewLink = (view, text, isCurrent) => h("a", { href: link([view]), "aria-current": isCurrent && "page" }, text);
 
@@ -66,12 +67,12 @@ function showView(event) {
 function updateHeader() {
   const { report, error } = watch.watched;
   fill(whereabouts, report && `Node ${report.id}`);
-  fill(trouble, error && problemBox(error, undefined, report && otherNodeLinks()));
+  fill(trouble, error && problemBox(error, undefined, report && offerOtherNodes()));
 }
 
-function otherNodeLinks() {
+function offerOtherNodes() {
   const lastResponse = `This node last responded at ${timeOfDay(watch.watched.atMs)}.`;
-  return h("p", {}, lastResponse, watch.otherPageLinks());
+  return h("p", {}, lastResponse, watch.otherNodeButtons());
 }
 
 /** Ends everything that the token began, and removes all that it has read. */
@@ -79,7 +80,8 @@ function closeSession() {
   endSession();
   clearNotices();
   search.hidden = true;
-  signOut.hidden = !token.current();
+  search.reset();
+  signOutButton.hidden = !token.current();
   document.title = "tallykeep";
   for (const element of [main, sections, whereabouts, trouble, document.getElementById("live")]) fill(element);
 }
@@ -117,12 +119,13 @@ function askForToken({ detail: error }) {
 }
 
 function start() {
+  installSignOut();
   search.addEventListener("submit", (event) => {
     event.preventDefault();
     navigate(link(["customer"], { identifier: search.elements.identifier.value }));
   });
   document.getElementById("token").addEventListener("click", () => token.open());
-  signOut.addEventListener("click", () => token.store(undefined));
+  signOutButton.addEventListener("click", signOut);
   // The URL hash selects the view, so the skip link cannot be a plain anchor.
   document.querySelector(".skip").addEventListener("click", (event) => {
     event.preventDefault();

@@ -1,5 +1,6 @@
 /** Formats numbers, sizes, times and untrusted text for display. */
 
+import { nowMs } from "./clock.js";
 import { h } from "./dom.js";
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
@@ -54,7 +55,7 @@ export function formatDuration(ms) {
 }
 
 /** Formats a timestamp relative to `now`: `3 s ago`, `in 2 h`. */
-export function relativeTime(ms, now = Date.now()) {
+export function relativeTime(ms, now = nowMs()) {
   if (Math.abs(now - ms) < 1000) return "now";
   return ms < now ? `${formatDuration(now - ms)} ago` : `in ${formatDuration(ms - now)}`;
 }

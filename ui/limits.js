@@ -28,8 +28,14 @@ export function describeRate(limit) {
   return `${limit.name ? `${limit.name}: ` : ""}${formatCount(limit.requests)} ${describeWindow(limit)}`;
 }
 
+/** Describes a cap, which has an effect only on a soft limit. `isSoft` is null if that is not known. */
+function describeCap(overage, isSoft) {
+  if (isSoft === false) return `a cap of ${formatCount(overage)} that has no effect while the limit is hard`;
+  return `overage capped at ${formatCount(overage)}${isSoft ? "" : " if soft"}`;
+}
+
 /** Describes the options of a limit, of a change to a limit, or of a billing period: `metered, alerts at 80%`. */
-export function describeOptions(limit) {
+export function describeOptions(limit, isSoft = Boolean(limit.soft)) {
   const { algorithm, burst, period, anchorDay, anchorTime, timeZone, metered, alertPercents, alertRemaining } = limit;
   const options = [
     { "sliding-window": "sliding window", "token-bucket": "token bucket" }[algorithm],
@@ -41,7 +47,7 @@ export function describeOptions(limit) {
     alertPercents?.length && `alerts at ${alertPercents.join("% and ")}%`,
     alertRemaining?.length && `alerts at ${alertRemaining.map(formatCount).join(" and ")} remaining`,
     { true: "soft", false: "hard" }[limit.soft],
-    Number.isInteger(limit.overage) && `overage capped at ${formatCount(limit.overage)}`,
+    Number.isInteger(limit.overage) && describeCap(limit.overage, isSoft),
     limit.overage === "unlimited" && "no overage cap",
   ];
   return options.filter(Boolean).join(", ");
@@ -60,7 +66,8 @@ function describeChange(change) {
   const amount = change.requests !== null && formatCount(change.requests);
   const percents = change.alertPercents?.length === 0 && "no percentage alerts";
   const remaining = change.alertRemaining?.length === 0 && "no low-balance alerts";
-  return [amount, describeOptions(change), percents, remaining].filter(Boolean).join(", ") || "unchanged";
+  const options = describeOptions(change, change.soft ?? null);
+  return [amount, options, percents, remaining].filter(Boolean).join(", ") || "unchanged";
 }
 
 /** Describes what a plan changes, as a list of lines. */
@@ -79,6 +86,7 @@ export function listTerms(terms) {
   const { plan, pendingPlan: next, caps = {}, block, billingPeriod } = terms;
   const overrides = readOverrides(terms);
   const until = ({ expiresTime }) => (expiresTime ? `until ${utcSecond(expiresTime)}` : "until removed");
+  const isSoft = (key) => terms.limits?.some((limit) => limit.soft && toLimitKey(limit) === key) ?? null;
   const term = (name, title, text) => ({ title, text, removal: { remove: [name] } });
   const override = (key, text) => ({ title: `Override of ${key}`, text, removal: { removeOverrides: [key] } });
   const cap = (key, text) => ({ title: `Cap of ${key}`, text, removal: { removeCaps: [key] } });
@@ -86,7 +94,7 @@ export function listTerms(terms) {
     plan && term("plan", "Plan", plan),
     next && term("pendingPlan", "Pending plan", `${next.plan ?? "none"}, from ${utcSecond(next.time)}`),
     ...Object.entries(overrides).map(([key, change]) => override(key, `${describeChange(change)}, ${until(change)}`)),
-    ...Object.entries(caps).map(([key, one]) => cap(key, `${describeOptions(one)}, ${until(one)}`)),
+    ...Object.entries(caps).map(([key, one]) => cap(key, `${describeOptions(one, isSoft(key))}, ${until(one)}`)),
     block && term("block", "Block", until(block)),
     billingPeriod && term("billingPeriod", "Billing period", describeOptions(billingPeriod) || "default"),
   ].filter(Boolean);

@@ -1,11 +1,15 @@
 /** Elements that show a list from the node. */
 
 import { listBindings, readPages } from "./api.js";
+import { nowMs } from "./clock.js";
 import { actions, banner, button, fill, h, select } from "./dom.js";
 import { formatCount, utcSecond } from "./format.js";
-import { startLoading } from "./load.js";
+import { schedule, startLoading } from "./load.js";
 import { emptyBox, loadingBox } from "./problem.js";
 import { Table } from "./table.js";
+
+/** The shortest time until an expiry reloads a list, because the node may remove the row a moment later. */
+const RELOAD_MS_MIN = 3_000;
 
 /** Returns the headers that say what a response lacks, as the fields that `describeGap` takes. */
 export function readGap({ headers }) {
@@ -34,8 +38,8 @@ export function gapNotice(gap, archiveOffer) {
  * Returns an element with the first rows, and a button that loads more. `read(cursor)` fetches a page, with its rows in
  * `field`. `order` compares two rows. So does `rank`, but only once all are loaded, because the first rows would pass for
  * the highest. `summarize(page)` renders what stands above the rows, and `none` is the text for an empty list. If the
- * rows come from a log, `auditLink` opens them in the audit view. `lagMs` is for `startLoading`, and `Table` gets the
- * other options.
+ * rows come from a log, `auditLink` opens them in the audit view. The list is loaded again at the earliest
+ * `expiryTime(row)`. `lagMs` is for `startLoading`, and `Table` gets the other options.
  * @param {any} options
  */
 export function pagedList({
@@ -46,6 +50,7 @@ export function pagedList({
   summarize,
   none,
   auditLink,
+  expiryTime,
   signal,
   lagMs,
   ...options
@@ -63,6 +68,8 @@ export function pagedList({
     const rows = [...earlier, ...found[field]];
     if (order || (rank && !found.cursor)) rows.sort(order ?? rank);
     table.update(rows);
+    const endMs = rows.reduce((earliest, row) => Math.min(earliest, expiryTime?.(row) ?? Infinity), Infinity);
+    if (endMs < Infinity) schedule(Math.max(endMs - nowMs(), RELOAD_MS_MIN), signal, load);
     const notice = gapNotice(found, h("a", { href: auditLink }, "Export them from the audit view."));
     const noRows = notice ? "The cluster has no other entries." : none;
     const empty = emptyBox(found.cursor ? "No results have been found yet." : noRows);
@@ -77,7 +84,7 @@ export function pagedList({
     fill(rest);
     await loadPage([], undefined, signal);
   }
-  startLoading(results, signal, loadFirstPage, lagMs);
+  const load = startLoading(results, signal, loadFirstPage, lagMs);
   return h("div", { class: "list" }, results, rest);
 }
 

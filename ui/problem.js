@@ -7,7 +7,7 @@ import * as token from "./token.js";
 const ADVICE = {
   unreachable: "The node may be shutting down, or the network may be down.",
   no_leader:
-    "Without a leader that reaches a majority of the nodes, nothing can be read or written. The cluster view shows which nodes are unreachable.",
+    "Without a leader that reaches a majority of the nodes, nothing can be read or written. Start the nodes that are down, or use another node.",
   not_yet_supported: 'Nothing was changed. Run "tallykeep status" to see what the upgrade waits for.',
   signed_out: "Reload the page to sign in again.",
   overloaded: "The node is overloaded. Try again in a moment, or use another node.",

@@ -1,12 +1,14 @@
 /**
- * The API token that this tab sends. It is stored only in `sessionStorage`, until the tab is closed. It is not a
- * cookie, so other sites cannot make the browser send it.
+ * The API token that this tab sends. It is stored only in `sessionStorage`, until the user leaves the page. It
+ * is not a cookie, so other sites cannot make the browser send it.
  */
 
 import { actions, button, field, h, showDialog, textInput } from "./dom.js";
 import { toSentence, escapeText } from "./format.js";
 
 const KEY = "tallykeep-token";
+/** Matches the start of a connection string. The group is its token. */
+const CONNECTION_STRING = /^tallykeep(?:\+https)?:\/\/([^@]+)@/;
 
 let dialog;
 
@@ -34,13 +36,14 @@ export function open(problem) {
   const input = textInput("token", undefined, { type: "password", maxlength: undefined, required: true });
   const onsubmit = (event) => {
     event.preventDefault();
-    store(input.value.trim());
+    const text = input.value.trim();
+    store(CONNECTION_STRING.exec(text)?.[1] ?? text);
   };
   const form = h(
     "form",
     { onsubmit },
     field("API token", input),
-    h("p", { class: "note" }, 'The token is stored until you close this tab. Viewing requires the scope "read".'),
+    h("p", { class: "note" }, 'The token is stored until you leave this page. Viewing requires the scope "read".'),
     h("p", { class: "note" }, 'An administrator can create a token with "tallykeep tokens create NAME --scope read".'),
     actions(
       h("button", { type: "submit", class: "main" }, "Use this token"),

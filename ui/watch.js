@@ -1,9 +1,11 @@
 /** Polls this node's view of the cluster, and records what has changed since the page was opened. */
 
 import { getJson } from "./api.js";
+import { nowMs } from "./clock.js";
 import { announce, banner, h, patch } from "./dom.js";
 import { timeOfDay, toSentence } from "./format.js";
 import { poll } from "./poll.js";
+import { switchNode } from "./sign-out.js";
 
 const INTERVAL_MS = 1_000;
 const CHANGES_MAX = 50;
@@ -24,13 +26,13 @@ export function start(signal) {
     try {
       const report = await getJson("admin/cluster", { signal, timeoutMs: 5_000 });
       watched.report = { ...report, leader: isLeading(report) ? report.leader : null };
-      watched.atMs = Date.now();
+      watched.atMs = nowMs();
       watched.error = undefined;
     } catch (error) {
       if (signal.aborted) return;
       watched.error = error;
     }
-    const changes = [...listChanges(before, watched)].map(([state, text]) => ({ atMs: Date.now(), state, text }));
+    const changes = [...listChanges(before, watched)].map(([state, text]) => ({ atMs: nowMs(), state, text }));
     watched.changes = [...changes.toReversed(), ...watched.changes].slice(0, CHANGES_MAX);
     if (changes.length > 0) announce(changes.map(({ text }) => text).join(". "));
     document.dispatchEvent(new Event("watched"));
@@ -103,20 +105,23 @@ export function scopeNote(signal) {
   listen(() => {
     if (!watched.report) return;
     const { id, leader } = watched.report;
-    const hint = leader !== null && leader !== id && ` Clients prefer the leader, which is node ${leader}.`;
-    patch(element, `Only the requests to node ${id} are shown here.`, hint, otherPageLinks());
+    const isFollower = !watched.error && leader !== null && leader !== id;
+    const hint = isFollower && ` Clients prefer the leader, which is node ${leader}.`;
+    patch(element, `Only the requests to node ${id} are shown here.`, hint, otherNodeButtons());
   }, signal);
   return element;
 }
 
-/** Renders links to this page on the other nodes. */
-export function otherPageLinks() {
+/** Renders buttons that open this page on the other nodes. */
+export function otherNodeButtons() {
   const others = watched.report?.nodes.filter((node) => node.id !== watched.report.id) ?? [];
-  const links = others.map((node) => h("a", { href: pageUrl(node) }, `node ${node.id}`));
-  return links.length > 0 && [...links.flatMap((link, index) => [index ? " or " : " Switch to ", link]), "."];
+  const buttons = others.map((node) => nodeButton(node, `node ${node.id}`));
+  return buttons.length > 0 && [...buttons.flatMap((one, index) => [index ? " or " : " Switch to ", one]), "."];
 }
 
-/** Returns the URL of this page on another node, at that node's client address. */
-export function pageUrl(node) {
-  return `${location.protocol}//${node.http}/ui${location.hash}`;
+/** Renders a button that switches to another node. A link could open a second tab, which signing out would not reach. */
+export function nodeButton(node, text) {
+  // `patch` keeps a button's listener, so the listener reads the address from the button.
+  const onclick = ({ target }) => switchNode(target.value);
+  return h("button", { type: "button", class: "link", value: node.http, onclick }, text);
 }

@@ -1,7 +1,8 @@
 /** The dialog that shows a complete audit entry. */
 
 import { access, getText } from "../api.js";
-import { actions, button, download, factList, fill, h, showDialog } from "../dom.js";
+import { showNotice } from "../change.js";
+import { actions, banner, button, download, factList, fill, h, showDialog } from "../dom.js";
 import { NONE, formatCount, safeText, timeTag, escapeText, utcTime } from "../format.js";
 import { reload } from "../load.js";
 import { problemBox } from "../problem.js";
@@ -46,7 +47,12 @@ export function showEntry(entry, log, query, verified) {
     try {
       await task(await logPath(log, "proof", { id, timestamp }));
     } catch (error) {
-      fill(proof, problemBox(error));
+      if (error.code !== "unknown_entry") return fill(proof, problemBox(error));
+      // A redacted entry belongs to no tenant, so a tenant's token cannot tell it from an expired one.
+      const cause = access.tenant ? "It was redacted, or has expired" : "It has expired";
+      showNotice(banner("warn", "The entry is gone.", `${cause}, since it was listed.`));
+      dialog.close();
+      reload();
     }
   };
   const verify = withProofPath(async (path) => {
@@ -85,6 +91,7 @@ export function showEntry(entry, log, query, verified) {
 
 /** Renders the result of a successful verification. */
 function renderProof({ origin, position, size, root, signers, isRedacted, importedMs }) {
+  const proven = importedMs ? "the id is" : "the id and the time are";
   const signed = signers.map(({ name, atMs }) => h("div", {}, `${name}, ${utcTime(atMs)}`));
   return [
     h("h3", {}, "Verified"),
@@ -92,7 +99,7 @@ function renderProof({ origin, position, size, root, signers, isRedacted, import
       ["Log", h("code", {}, origin)],
       ["Entry", `${position} of ${size}`],
       importedMs && ["Imported", `${utcTime(importedMs)}. The entry's own time is not proven.`],
-      isRedacted && ["Redacted", "Only the id and the time are proven here. tallykeep verify checks the redaction."],
+      isRedacted && ["Redacted", `Only ${proven} proven here. tallykeep verify checks the redaction.`],
       ["Root hash", h("code", {}, root)],
       ["Signed by", h("div", {}, signed)],
     ]),

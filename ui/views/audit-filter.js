@@ -1,6 +1,7 @@
 /** The filter for audit entries: its form, and the conversion of its values to a query. */
 
 import { access, encodePath, listBindings, withQuery } from "../api.js";
+import { nowMs } from "../clock.js";
 import { button, field, h, searchForm, select, textInput } from "../dom.js";
 import { formatDuration } from "../format.js";
 import { parsePeriod } from "../input.js";
@@ -45,6 +46,9 @@ const EXCLUSIONS = [
 /** The parameters that make no sense with a tenant's token. */
 const TENANT_PARAMETERS = ["tenant", "exclude.tenant"];
 
+const ALTERNATIVES = 'A comma is part of a value. To search for several, put each in quotes: "login", "logout".';
+const QUOTED = /^"(?:[^"\\]|\\.)*"\s*$/;
+
 /** Whether the form shows all filters. It keeps that state from one search to the next. */
 let isUnfolded = false;
 
@@ -83,17 +87,27 @@ const quote = (text) => (/^[^\s,"=]([^,"=\n]*[^\s,"=])?$/.test(text) ? text : JS
 /** Parses a list of items that are separated by commas. */
 export const parseList = (text) => splitList(text).map(unquote);
 
-/** Parses `path=value, …`. A value without a path is an alternative for the preceding path. */
-function parseDetails(text) {
-  const details = Object.create(null);
-  let path = "";
-  for (const item of splitList(text)) {
-    const [, name, value] = /^(?:("(?:[^"\\]|\\.)*"|[^="]+)=)?(.*)$/s.exec(item);
-    if (name !== undefined) path = unquote(name);
-    details[path] = [...(details[path] ?? []), unquote(value)];
+/** Parses the values of a filter. A name can contain commas, so the text is one value unless each item is in quotes. */
+function parseValues(text) {
+  const items = splitList(text);
+  return items.length > 0 && items.every((item) => QUOTED.test(item)) ? items.map(unquote) : [text];
+}
+
+/** Parses `path=values, …`. Only a comma that is followed by a path ends the values. */
+function parseDetails(text = "") {
+  const conditions = [];
+  for (const item of text.match(/(?:"(?:[^"\\]|\\.)*"|[^,])+/g) ?? []) {
+    const [, path, rest] = /^(?:\s*("(?:[^"\\]|\\.)*"|[^="]+)=)?(.*)$/s.exec(item);
+    if (path === undefined && conditions.length > 0) conditions.at(-1).text += `,${item}`;
+    else conditions.push({ path: unquote(path ?? ""), text: rest });
   }
+  const details = Object.create(null);
+  for (const { path, text } of conditions) details[path] = [...(details[path] ?? []), ...parseValues(text.trim())];
   return details;
 }
+
+const formatValues = (texts) =>
+  texts.length > 1 ? texts.map((text) => JSON.stringify(text)).join(", ") : quote(texts[0]);
 
 /** Returns a link to the view `query`, narrowed to one value of a field of `FIELDS`. */
 export const fieldLink = (query, name, text) => link(["audit"], { ...query, [name]: quote(text) });
@@ -104,11 +118,14 @@ export function timeLink(query, startTime, endTime) {
   return link(["audit"], { ...query, range: "custom", from, to });
 }
 
-/** Returns advice if a filter in `query` is probably in the wrong box. */
+/** Returns advice if a filter in `query` is probably misspelled, or in the wrong box. */
 export function suggestField(query) {
   if (query.type?.includes("*") || query.action?.includes("*")) {
     return 'There are no wildcards: use "begins with" under More filters.';
   }
+  const boxes = [...FIELDS, ...PREFIXES].flatMap(([name]) => parseBox(name, query[name]));
+  const values = [...boxes, ...Object.values(parseDetails(query.details)).flat()];
+  if (values.some((value) => value.includes(","))) return ALTERNATIVES;
   const [name, label] = FIELDS.find(([name]) => name in parseDetails(query.details)) ?? [];
   return (
     name && `Details finds ${name} in details and as a renamed field, and the box ${label} finds the standard field.`
@@ -119,7 +136,7 @@ export function suggestField(query) {
 export function valueLink(query, { path, text }) {
   // A path must not begin like one of jq or like a JSON Pointer, but a field's name may.
   const all = Object.entries({ ...parseDetails(query.details), [path.replace(/^[./]/, "details.$&")]: [text] });
-  const details = all.map(([path, texts]) => `${quote(path)}=${texts.map(quote).join(", ")}`).join(", ");
+  const details = all.map(([path, texts]) => `${quote(path)}=${formatValues(texts)}`).join(", ");
   return link(["audit"], { ...query, details });
 }
 
@@ -131,13 +148,10 @@ export function columnLink(query, path, isShown) {
   return link(["audit"], { ...query, columns: [...paths].map(quote).join(", ") });
 }
 
-/**
- * Parses the list in the box `name`. A customer's id can contain commas and spaces, so without quotes, the whole text is
- * an id too, and a single id is not trimmed.
- */
-function parseValues(name, text = "") {
-  if (!/userId|tenant/.test(name) || text === "" || text.includes('"')) return parseList(text);
-  return text.includes(",") ? [...parseList(text), text] : [text];
+/** Parses the values in the box `name`. A customer's id can begin or end with a space, so it is not trimmed. */
+export function parseBox(name, text = "") {
+  const exact = /userId|tenant/.test(name) ? text : text.trim();
+  return exact === "" ? [] : parseValues(exact);
 }
 
 /** Converts the form's values to the filters of `/query`. */
@@ -145,15 +159,15 @@ export function toFilter({ range = RANGE_DEFAULT_MS, from, to, text, case: textC
   const filter = { contains: text, details: details && parseDetails(details) };
   if (text && textCase === "ignore") filter.ignoreCase = true;
   for (const [name] of [...FIELDS, ...PREFIXES]) {
-    const values = parseValues(name, lists[name]);
+    const values = parseBox(name, lists[name]);
     if (values.length > 0) filter[name] = values;
   }
   for (const [name] of FIELDS) {
-    const values = parseValues(name, lists[`exclude.${name}`]);
+    const values = parseBox(name, lists[`exclude.${name}`]);
     if (values.length > 0) filter.exclude = { ...filter.exclude, [name]: values };
   }
   if (lists["exclude.details"]) filter.exclude = { ...filter.exclude, details: parseDetails(lists["exclude.details"]) };
-  if (Number(range) > 0) return { ...filter, startTime: Math.max(0, Date.now() - Number(range)) };
+  if (Number(range) > 0) return { ...filter, startTime: Math.max(0, nowMs() - Number(range)) };
   return { ...filter, ...parsePeriod(from, to) };
 }
 
@@ -173,12 +187,7 @@ function logSelect(chosen, signal) {
 
 /** Renders the rare filters, and a button that unfolds them. A filter that is in use is always visible. */
 function foldFilters(fields) {
-  const note = h(
-    "p",
-    { class: "note" },
-    "Separate alternatives with commas. Put a value in double quotes if it contains a comma. " +
-      "Click a value to filter by it, or a time to open its entry.",
-  );
+  const note = h("p", { class: "note" }, `${ALTERNATIVES} Click a value to filter by it, or a time to open its entry.`);
   const toggle = button("More filters", () => setUnfolded(!isUnfolded));
   const isInUse = ({ control }) => (control.options ? control.selectedIndex > 0 : control.value !== "");
   function setUnfolded(value) {

@@ -2,6 +2,7 @@
 
 import { nextPage, postJson, readPages } from "../api.js";
 import { Chart } from "../chart.js";
+import { nowMs } from "../clock.js";
 import { fill } from "../dom.js";
 import { formatCount, dateLabel, formatDuration } from "../format.js";
 import { logPath } from "./audit-filter.js";
@@ -21,7 +22,7 @@ export async function showHistogram(element, log, filter, onSelect, signal) {
   const oldest = () => nextPage("entries", undefined, post("query", { order: "asc", limit: 1 }));
   const first = filter.startTime === undefined ? await oldest() : undefined;
   const startTime = filter.startTime ?? first.entries[0]?.timestamp;
-  const endTime = filter.endTime ?? Date.now();
+  const endTime = filter.endTime ?? nowMs();
   if (!(startTime <= endTime)) return fill(element);
   const leastMs = (endTime - startTime) / BARS_MAX;
   const intervalMs = INTERVALS_MS.find((ms) => ms >= leastMs) ?? Math.ceil(leastMs / DAY_MS) * DAY_MS;

@@ -1,6 +1,7 @@
 /** The audit log view: searching, following, inspecting and exporting entries. */
 
 import { access, getExactJson, nextPage, readPages } from "../api.js";
+import { nowMs } from "../clock.js";
 import { actions, announce, banner, button, fill, h, readForm } from "../dom.js";
 import { downloadButton } from "../download.js";
 import { createPreview, findValues } from "./audit-fields.js";
@@ -10,6 +11,7 @@ import {
   fieldLink,
   filterForm,
   logPath,
+  parseBox,
   parseList,
   restrictQuery,
   suggestField,
@@ -131,6 +133,8 @@ export function mount(container, route, viewSignal) {
   /** Whether the list shows the result of a search, rather than its progress or its error. */
   let isLoaded = false;
   let activeQuery;
+  /** `query`, with the times that the list covers instead of a range such as "Last hour". */
+  let pinned = query;
   let following;
   /** Is aborted by the next search. */
   let searchSignal;
@@ -152,13 +156,13 @@ export function mount(container, route, viewSignal) {
   const followError = h("div", { class: "status" });
   const exportButton = (label, toQuery) =>
     downloadButton(label, outcome, async () => {
-      const values = readForm(form);
+      const values = isEdited() ? shown : pinned;
       const path = await logPath(values.binding, "export", { ...toExportParameters(toQuery(values)), format: "csv" });
       return { path, name: `audit-${new Date().toISOString().slice(0, 19).replaceAll(":", "")}` };
     });
   const liveExport = exportButton("Export CSV", (values) => ({ ...toFilter(values), order: values.order }));
   function toArchiveQuery(values) {
-    const { startTime = 0, endTime = Date.now(), ...filter } = toFilter(values);
+    const { startTime = 0, endTime = nowMs(), ...filter } = toFilter(values);
     return { ...filter, startTime, endTime, archive: true };
   }
   const archiveOffer = access.tenant
@@ -202,8 +206,11 @@ export function mount(container, route, viewSignal) {
    */
   function pinRange() {
     if (query.range === "custom" || activeQuery.startTime === undefined) return;
-    const [from, to] = [activeQuery.startTime, Date.now()].map((ms) => new Date(ms).toISOString());
-    history.replaceState({ query }, "", link(["audit"], { ...query, range: "custom", from, to }));
+    const endTime = entries.reduce((latest, { timestamp }) => Math.max(latest, timestamp), nowMs());
+    const [from, to] = [activeQuery.startTime, endTime].map((ms) => new Date(ms).toISOString());
+    // A list that follows the log has no end.
+    pinned = { ...query, range: "custom", from, to: following ? undefined : to };
+    history.replaceState({ ...history.state, query }, "", link(["audit"], { ...pinned, follow: following && "true" }));
   }
 
   async function search(signal) {
@@ -215,7 +222,6 @@ export function mount(container, route, viewSignal) {
     // During an outage, the error stays until a search succeeds.
     if (!results.querySelector(".problem")) fill(results, loadingBox());
     activeQuery = toFilter(query);
-    if (!shouldFollow) pinRange();
     await loadPage(undefined, signal);
     const selectTime = (startTime, endTime) => navigate(timeLink(shown, startTime, endTime));
     startLoading(histogram, signal, (signal) => showHistogram(histogram, log, activeQuery, selectTime, signal));
@@ -230,7 +236,9 @@ export function mount(container, route, viewSignal) {
   async function loadPage(from, signal) {
     const read = (cursor) => fetchPage({ ...activeQuery, order, limit: PAGE_ENTRIES, cursor }, signal);
     const found = await nextPage("entries", from, read);
+    signal.throwIfAborted();
     entries = [...entries, ...found.entries];
+    pinRange();
     cursor = found.cursor;
     isLoaded = true;
     isIncomplete = describeGap(found) !== "";
@@ -276,7 +284,7 @@ export function mount(container, route, viewSignal) {
         if (fresh.length > 0) announce(`${fresh.length} new ${fresh.length === 1 ? "entry" : "entries"}`);
         entries = [...fresh, ...entries].slice(0, FOLLOWED_MAX);
         render();
-        const hasEnded = activeQuery.endTime < Date.now();
+        const hasEnded = activeQuery.endTime < nowMs();
         fill(followError, hasEnded && banner("warn", "This range has ended.", "Clear To, to see new entries."));
       } catch (error) {
         // Keep the entries that are already shown.
@@ -284,7 +292,9 @@ export function mount(container, route, viewSignal) {
       }
     };
     following = poll(FOLLOW_MS, fetchNew, viewSignal);
-    if (isLoaded) render();
+    if (!isLoaded) return;
+    pinRange();
+    render();
   }
 
   function stopFollowing() {
@@ -300,5 +310,8 @@ export function mount(container, route, viewSignal) {
 
   const load = startLoading(results, viewSignal, search);
   if (shouldFollow && !follow.disabled) startFollowing();
+  if (access.tenant && parseBox("tenant", route.query.tenant).some((tenant) => tenant !== access.tenant)) {
+    fill(outcome, banner("warn", "This link is for another tenant.", "Your token shows only your own entries."));
+  }
   if (linkedId) showLinkedEntry();
 }

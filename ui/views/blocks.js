@@ -5,7 +5,6 @@ import { getJson, withQuery } from "../api.js";
 import { button, fill, h } from "../dom.js";
 import { safeText, utcSecond } from "../format.js";
 import { pagedList } from "../list.js";
-import { reload, schedule } from "../load.js";
 import { customerLink } from "./customer.js";
 import { confirmUnblock, policyPath } from "./policy-change.js";
 
@@ -13,28 +12,20 @@ import { confirmUnblock, policyPath } from "./policy-change.js";
 /** @typedef {Type & { identifier: string, block: { expiresTime: number | null } }} Block */
 /** @typedef {{ types: Type[], cursor?: string }} Cursor The types that remain, and the position in the first. */
 
-/** The shortest time until an expiry reloads the list, because the browser's clock may be ahead. */
-const RELOAD_MS_MIN = 3_000;
-
 /** @returns {Promise<Type[]>} the types under which a customer has terms */
 async function listTypes() {
   const { policies, typesWithoutPolicy = [] } = await getJson("admin/policies");
   return [...typesWithoutPolicy, ...policies].filter((one) => one.binding !== null && (one.blocks || one.identifiers));
 }
 
-/**
- * @param {AbortSignal} signal
- * @param {Cursor} [position]
- */
-async function readBlocks(signal, position) {
+/** @param {Cursor} [position] */
+async function readBlocks(position) {
   const { types, cursor } = position ?? { types: await listTypes() };
   const [first, ...rest] = types;
   if (!first) return { rows: [] };
   /** @type {{ identifiers: Block[], cursor?: string }} */
   const page = await getJson(withQuery(policyPath(first, "terms"), { binding: first.binding, cursor }));
   const rows = page.identifiers.filter(({ block }) => block).map((one) => ({ ...first, ...one }));
-  const expiryTime = Math.min(...rows.map(({ block }) => block.expiresTime ?? Infinity));
-  if (expiryTime < Infinity) schedule(Math.max(expiryTime - Date.now(), RELOAD_MS_MIN), signal, reload);
   return { rows, cursor: page.cursor ? { types, cursor: page.cursor } : rest.length > 0 && { types: rest } };
 }
 
@@ -54,6 +45,7 @@ export function mount(container, _route, signal) {
     { title: "Actions", cell: (row) => button("Unblock…", () => confirmUnblock(row)) },
   ];
   const key = (/** @type {Block} */ row) => row;
-  const read = (/** @type {Cursor} */ position) => readBlocks(signal, position);
-  fill(container, pagedList({ signal, read, key, columns, caption: "Blocks", none: "No customer is blocked." }));
+  const expiryTime = (/** @type {Block} */ row) => row.block.expiresTime;
+  const texts = { caption: "Blocks", none: "No customer is blocked." };
+  fill(container, pagedList({ signal, read: readBlocks, key, columns, expiryTime, ...texts }));
 }

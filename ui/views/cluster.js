@@ -7,7 +7,7 @@ import { pagedList } from "../list.js";
 import { emptyBox } from "../problem.js";
 import { recorded } from "../recorder.js";
 import { staticTable } from "../table.js";
-import { healthFindings, listen, pageUrl, watched } from "../watch.js";
+import { healthFindings, listen, nodeButton, watched } from "../watch.js";
 
 const DISK = { ample: "enough space", filling: "filling up", low: "low", critical: "very low", full: "nearly full" };
 
@@ -33,8 +33,7 @@ export function mount(container, _route, signal) {
   listen(() => {
     const { report, error, changes } = watched;
     if (!report) return;
-    container.classList.toggle("stale", error !== undefined);
-    const cards = report.nodes.map((node) => nodeCard(node, report));
+    const cards = report.nodes.map((node) => (error ? unknownCard(node, report) : nodeCard(node, report)));
     patch(status, [
       h("dl", { class: "tiles" }, summaryTiles(report, recorded.error ? undefined : recorded.latest, error)),
       section("nodes", "Nodes", h("ul", { class: "nodes" }, cards)),
@@ -51,9 +50,10 @@ function summaryTiles({ id, leader, term, nodes }, metrics, error) {
   const [build] = metrics?.findSamples("tallykeep_build_info") ?? [];
   const own = `On node ${id}`;
   const name = leader === null ? "None" : `Node ${leader}`;
+  const standbyNote = standbys.length > 0 && `Standbys: ${formatReachable(standbys)}`;
   return [
-    tile("Leader", error ? "Unknown" : name, `Term ${term}`, leader === null && "bad"),
-    tile("Reachable nodes", formatReachable(others), standbys.length > 0 && `Standbys: ${formatReachable(standbys)}`),
+    error ? tile("Leader", "Unknown") : tile("Leader", name, `Term ${term}`, leader === null && "bad"),
+    error ? tile("Reachable nodes", "Unknown") : tile("Reachable nodes", formatReachable(others), standbyNote),
     tile("Free disk space", formatBytes(metrics?.sum("tallykeep_disk_free_bytes")), own),
     tile("Memory in use", formatBytes(metrics?.sum("process_resident_memory_bytes")), own),
     tile("Alarm executions", formatCount(metrics?.sum("tallykeep_alarm_ticks_total")), `Since node ${id} started`),
@@ -65,29 +65,42 @@ function formatReachable(nodes) {
   return `${nodes.filter((node) => node.role !== "unreachable").length} of ${nodes.length}`;
 }
 
-function nodeCard(node, report) {
+/** Renders a node's card, with the `facts` that can change above its addresses. */
+function renderCard(node, report, { role, state, facts }) {
   const isOwn = node.id === report.id;
+  const pill = h("span", { class: "pill", "data-role": role }, role);
+  return h(
+    "li",
+    { class: "node", "data-state": state, "data-role": role, "data-node": node.id },
+    h("h3", {}, `Node ${node.id}`, " ", pill, isOwn && [" ", h("span", { class: "pill" }, "serves this page")]),
+    factList([
+      ...facts,
+      ["HTTP address", isOwn ? h("bdi", {}, node.http) : nodeButton(node, node.http)],
+      ["Peer address", h("bdi", {}, node.peer)],
+    ]),
+  );
+}
+
+/** Renders a node of which the last poll has learned nothing. */
+const unknownCard = (node, report) => renderCard(node, report, { role: "unknown", facts: [] });
+
+function nodeCard(node, report) {
   const isLost = node.role === "unreachable";
   const newest = Math.max(...report.nodes.map(({ lastLog }) => lastLog ?? 0));
   const lag = node.lastLog === null ? undefined : newest - node.lastLog;
   const state = isLost && !node.standby ? "bad" : node.ready ? "ok" : "warn";
   const healthy = isLost ? "unreachable" : node.ready ? "ready" : "not ready";
-  const role = h("span", { class: "pill", "data-role": node.role }, node.role);
-  return h(
-    "li",
-    { class: "node", "data-state": state, "data-role": node.role, "data-node": node.id },
-    h("h3", {}, `Node ${node.id}`, " ", role, isOwn && [" ", h("span", { class: "pill" }, "serves this page")]),
-    factList([
-      ["Health", h("span", { class: "state", "data-state": state }, healthy)],
-      ["Lag", node.standby ? formatStandbyLag(node.lagMs) : formatEntryLag(lag)],
-      ["Log / applied", isLost ? NONE : `${formatCount(node.lastLog)} / ${formatCount(node.applied)}`],
-      ["Disk", DISK[node.disk] ?? NONE],
-      ["Release", node.release ?? NONE],
-      ["Voter", node.voter ? "yes" : node.standby ? "never (standby)" : "no"],
-      ["HTTP address", isOwn ? h("bdi", {}, node.http) : h("a", { href: pageUrl(node) }, node.http)],
-      ["Peer address", h("bdi", {}, node.peer)],
-    ]),
-  );
+  // A leader that has lost its majority keeps its role.
+  const role = node.role === "leader" && node.id !== report.leader ? "unconfirmed" : node.role;
+  const facts = [
+    ["Health", h("span", { class: "state", "data-state": state }, healthy)],
+    ["Lag", node.standby ? formatStandbyLag(node.lagMs) : formatEntryLag(lag)],
+    ["Log / applied", isLost ? NONE : `${formatCount(node.lastLog)} / ${formatCount(node.applied)}`],
+    ["Disk", DISK[node.disk] ?? NONE],
+    ["Release", node.release ?? NONE],
+    ["Voter", node.voter ? "yes" : node.standby ? "never (standby)" : "no"],
+  ];
+  return renderCard(node, report, { role, state, facts });
 }
 
 function formatEntryLag(entries) {

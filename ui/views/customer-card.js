@@ -1,6 +1,7 @@
 /** The card for one identifier under one type: whether it is denied, its terms, counts, credits and usage periods. */
 
 import { Chart } from "../chart.js";
+import { nowMs } from "../clock.js";
 import { actions, banner, button, factList, h } from "../dom.js";
 import {
   NONE,
@@ -17,7 +18,14 @@ import { describeOptions, describeRate, listTerms, parseLimit } from "../limits.
 import { link } from "../router.js";
 import { CREDIT_COLUMNS, numberColumn, staticTable } from "../table.js";
 import { denialsTable, describeCredits, describeDenial } from "./customer-history.js";
-import { confirmGrant, confirmRefund, confirmReset, confirmRevoke, listRefundChoices } from "./limiter-change.js";
+import {
+  confirmGrant,
+  confirmRefund,
+  confirmReset,
+  confirmRevoke,
+  describeUnrefundable,
+  listRefundChoices,
+} from "./limiter-change.js";
 import { confirmBlock, confirmUnblock, removeTerm, setTerm } from "./policy-change.js";
 
 const CHART_DAYS = 31;
@@ -48,6 +56,7 @@ export function customerCard(found, signal) {
   const terms = listTerms(rule);
   const unmetered = limiter.limits.filter((count) => !parseLimit(count).metered);
   const refundable = listRefundChoices(found);
+  const unrefundable = describeUnrefundable(found);
   const grantable = rule.limits?.filter(({ metered, period }) => metered && period) ?? [];
   const isUsable = ({ limit }) => grantable.some(({ name }) => name === limit);
   const names = [...new Set(periods.map(({ limit }) => limit))];
@@ -79,6 +88,7 @@ export function customerCard(found, signal) {
     names.map((name) => daysChart(name, periodsOf(name), signal)),
     credits.length > 0 && creditsTable(credits, (grant) => confirmRevoke(rule, grant)),
     names.map((name) => periodsTable(name, periodsOf(name))),
+    unrefundable && h("p", { class: "note" }, unrefundable),
   );
 }
 
@@ -184,7 +194,7 @@ function creditsTable(credits, revoke) {
 function daysChart(name, periods, signal) {
   const { timeZone } = periods[0];
   // Swedish dates have the format of ISO 8601.
-  const todayMs = Date.parse(new Date().toLocaleDateString("sv", { timeZone }));
+  const todayMs = Date.parse(new Date(nowMs()).toLocaleDateString("sv", { timeZone }));
   const points = Array.from({ length: CHART_DAYS }, (_, index) => {
     const ms = todayMs - (CHART_DAYS - 1 - index) * DAY_MS;
     const date = new Date(ms).toISOString().slice(0, 10);

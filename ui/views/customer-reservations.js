@@ -20,6 +20,7 @@ export function reservationList(binding, identifier, signal) {
     read: (cursor) => getJson(withQuery("reservations", { binding, identifier, cursor }), { signal }),
     field: "reservations",
     key: (row) => row,
+    expiryTime: (row) => row.expiresTime,
     caption: "Open reservations",
     none: `This customer has no open reservations in ${binding}.`,
     columns: [

@@ -4,13 +4,15 @@ import { encodePath, getJson, listBindings, readPages, withQuery } from "../api.
 import { banner, field, fill, h, searchForm, textInput } from "../dom.js";
 import { safeLines, safeText } from "../format.js";
 import { describeLimits, listTerms } from "../limits.js";
-import { reload, schedule, startLoading } from "../load.js";
+import { startLoading } from "../load.js";
 import { emptyBox, loadingBox } from "../problem.js";
 import { link } from "../router.js";
 import { staticTable } from "../table.js";
-import { customerCard, isDenied } from "./customer-card.js";
+import { isDenied } from "./customer-card.js";
 import { timeline } from "./customer-history.js";
+import { liveCard } from "./customer-refresh.js";
 import { reservationList } from "./customer-reservations.js";
+import { readTerms } from "./policy-change.js";
 
 /** Number of limiters that are looked up concurrently. There can be a thousand policies. */
 const CONCURRENCY = 4;
@@ -63,9 +65,6 @@ export function mount(container, { query }, viewSignal) {
     const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
     const unused = found.filter((one) => !isShown(one) && one.policy);
     const usedBindings = [...new Set(shown.map(({ rule }) => rule.binding))];
-    for (const { rule, limiter } of shown) {
-      if (rule.block?.expiresTime) schedule(rule.block.expiresTime - limiter.now, signal, reload);
-    }
     const trimmed = identifier.trim();
     const hint = trimmed !== identifier && [
       "It has spaces around it. Did you mean ",
@@ -78,7 +77,7 @@ export function mount(container, { query }, viewSignal) {
       results,
       unreachableNodes.length > 0 &&
         banner("warn", "Denials may be missing.", `These nodes did not respond: ${unreachableNodes.join(", ")}.`),
-      shown.map((one) => customerCard(one, signal)),
+      shown.map((one) => liveCard(one, signal)),
       usedBindings.map((binding) => reservationList(binding, identifier, signal)),
       shown.length === 0 &&
         emptyBox("No usage was found. The identifier must match exactly, including its case.", hint),
@@ -94,16 +93,16 @@ export function mount(container, { query }, viewSignal) {
  * Looks up an identifier in one binding. `found` contains the data of a card for each limiter that may count it.
  * `isTruncated` is true if older periods were not fetched.
  */
-async function searchBinding(binding, query, { policies, typesWithoutPolicy = [] }, allDenials, signal) {
+async function searchBinding(binding, query, typeList, allDenials, signal) {
   const { identifier } = query;
   const get = (path, parameters = {}) => getJson(withQuery(path, parameters), { signal });
-  const [sample, usage] = await Promise.all([
-    get("admin/objects", { binding, limit: SAMPLE_LIMITERS }),
-    readPages("periods", undefined, (cursor) => get("usage", { binding, identifier, cursor }), Infinity),
-  ]);
+  const readUsage = (type) =>
+    readPages("periods", undefined, (cursor) => get("usage", { binding, type, identifier, cursor }), Infinity);
+  const [sample, usage] = await Promise.all([get("admin/objects", { binding, limit: SAMPLE_LIMITERS }), readUsage()]);
   const denied = allDenials.filter((one) => one.binding === binding);
-  const withTerms = [...policies, ...typesWithoutPolicy].filter((one) => one.binding === binding);
-  const known = [query, ...withTerms, ...usage.periods].map(({ type }) => type);
+  const listTypes = ({ policies, typesWithoutPolicy = [] }) =>
+    [...policies, ...typesWithoutPolicy].filter((one) => one.binding === binding);
+  const known = [query, ...listTypes(typeList), ...usage.periods].map(({ type }) => type);
   const sampled = [...new Set(sample.objects.map(({ name }) => name?.match(/^([^:]+):/)?.[1]))];
   const types = new Set([...known, ...sampled.slice(0, sample.cursor ? SAMPLE_TYPES_MAX : 0)].filter(Boolean));
   const waiting = [
@@ -118,32 +117,31 @@ async function searchBinding(binding, query, { policies, typesWithoutPolicy = []
     name && !/^\.\.?$/.test(name) ? encodePath("name", name) : id && encodePath("id", id);
   const paths = [...new Set(waiting.map(toPath).filter(Boolean))];
 
-  async function lookUp(path) {
+  async function lookUp(path, typeList) {
     const limiter = await get(`admin/limiters/${encodePath(binding)}/${path}`, { identifier });
     const { type } = limiter;
-    const policy = policies.find((one) => one.binding === binding && one.type === type);
+    const policy = typeList.policies.find((one) => one.binding === binding && one.type === type);
     const customer = { binding, type, identifier };
     const periods = usage.periods.filter((one) => one.type === type);
-    const hasTerms = withTerms.some((one) => one.type === type && one.identifiers !== 0);
+    const hasTerms = listTypes(typeList).some((one) => one.type === type && one.identifiers !== 0);
     const canHaveCredits = !policy || policy.limits.some(({ metered }) => metered) || periods.length > 0;
     const [terms, credits] = await Promise.all([
-      hasTerms && get("terms", customer).catch(ignoreNotFound),
+      hasTerms && readTerms(customer, signal),
       type && canHaveCredits ? get("grants", customer).then(({ grants }) => grants) : [],
     ]);
     const denials = denied.filter(({ id }) => id === limiter.id);
-    return { rule: { ...customer, limits: policy?.limits, ...terms }, policy, limiter, credits, denials, periods };
+    const rule = { ...customer, limits: policy?.limits, ...terms };
+    const readState = async () => lookUp(path, await get("admin/policies"));
+    const readPeriods = async () => (type ? (await readUsage(type)).periods : []);
+    return { rule, policy, limiter, credits, denials, periods, readState, readPeriods };
   }
   // A limiter can be found both by its name and by its id.
   const found = new Map();
   while (paths.length > 0) {
-    for (const one of await Promise.all(paths.splice(0, CONCURRENCY).map(lookUp))) found.set(one.limiter.id, one);
+    const lookups = paths.splice(0, CONCURRENCY).map((path) => lookUp(path, typeList));
+    for (const one of await Promise.all(lookups)) found.set(one.limiter.id, one);
   }
   return { found: [...found.values()], isTruncated: Boolean(usage.cursor) };
-}
-
-/** Under a type without a policy, the node finds only the terms of blocked identifiers. */
-function ignoreNotFound(error) {
-  if (error.status !== 404) throw error;
 }
 
 function typeForm({ identifier, type }) {

@@ -2,6 +2,7 @@
 
 import { encodePath, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
+import { nowMs } from "../clock.js";
 import { field, numberInput, select, textInput, timeInput } from "../dom.js";
 import { escapeText, formatCount, utcSecond } from "../format.js";
 import { readName, readTime } from "../input.js";
@@ -15,6 +16,7 @@ const CLOSED_PERIODS_MAX = 20;
 
 const amountInput = (value) => numberInput("amount", value, { required: true });
 const limiterPath = (binding, id, route) => `do/${encodePath(binding, "id", id, route)}`;
+const nameType = (type) => (type ? [" under the type ", subject(type)] : []);
 const listNames = (limits) => limits.map(({ name }) => name).filter(Boolean);
 const toOptions = (names) => [...new Set(names)].map((name) => [name, escapeText(name)]);
 
@@ -35,14 +37,25 @@ function describeRefund({ refunded, metered = {}, unmatched = [] }, name, amount
   return `${name ? `“${escapeText(name)}”: ` : ""}${formatCount(refunded)} refunded. No bill was changed.`;
 }
 
+const isMetered = ({ limits = [] }, name) => limits.some((limit) => limit.metered && limit.name === name);
+const listRecentBills = (periods, { now }) =>
+  periods.filter(({ total, endTime }) => total > 0 && endTime > now - LATE_REFUND_MS);
+
+/** Says which recent usage cannot be refunded because the policy has lost its limit. Returns false if there is none. */
+export function describeUnrefundable({ rule, limiter, periods }) {
+  const names = new Set(listRecentBills(periods, limiter).map(({ limit }) => limit));
+  const lost = [...names].filter((name) => !isMetered(rule, name)).map((name) => `“${escapeText(name)}”`);
+  return lost.length > 0 && `To refund usage of ${lost.join(" or ")}, restore that metered limit in the policy.`;
+}
+
 /**
  * Lists what can be refunded on a customer's card. Each choice has a `label`, the `name` of its limit if it has one,
  * whether it `isBilled`, and the `time` of its period if that is closed.
  */
-export function listRefundChoices({ limiter, policy, periods }) {
+export function listRefundChoices({ rule, limiter, periods }) {
   const counted = limiter.limits.filter(({ count, algorithm }) => count > 0 && algorithm !== "concurrency");
   const unmetered = counted.map(parseLimit).filter(({ metered }) => !metered);
-  const bills = periods.filter(({ total, endTime }) => policy && total > 0 && endTime > limiter.now - LATE_REFUND_MS);
+  const bills = listRecentBills(periods, limiter).filter(({ limit }) => isMetered(rule, limit));
   const open = bills.filter(({ endTime }) => endTime > limiter.now).map(({ limit }) => limit);
   const closed = bills
     .filter(({ endTime }) => endTime <= limiter.now)
@@ -97,7 +110,12 @@ export function confirmReset({ binding, id, type, limits }, identifier) {
   const limit = select({ name: "limit" }, [["", "all unmetered limits"], ...toOptions(listNames(limits))]);
   confirmChange("Reset this limiter?", "Reset", identifier, {
     isDanger: true,
-    intro: ["The count of ", subject(identifier), " is cleared irreversibly. Metered limits do not change."],
+    intro: [
+      "The count of ",
+      subject(identifier),
+      ...nameType(type),
+      " is cleared irreversibly. Metered limits do not change.",
+    ],
     fields: field("Limit", limit),
     async apply(send) {
       const body = { type, identifier, limit: limit.value || undefined };
@@ -111,7 +129,7 @@ export function confirmReset({ binding, id, type, limits }, identifier) {
 export function confirmGrant({ binding, type, identifier }, limits) {
   const [limit, amount] = [limitSelect(toOptions(listNames(limits))), amountInput()];
   const id = textInput("grant", "", { required: true, placeholder: "such as the id of the payment" });
-  const expires = timeInput("expires", undefined, Date.now());
+  const expires = timeInput("expires", undefined, nowMs());
   confirmChange("Grant credits?", "Grant", identifier, {
     intro: [
       subject(identifier),
@@ -140,10 +158,17 @@ export function confirmGrant({ binding, type, identifier }, limits) {
 export function confirmRevoke({ binding, type, identifier }, { id }) {
   confirmChange("Revoke this grant?", "Revoke", identifier, {
     isDanger: true,
-    intro: [subject(identifier), " loses the balance of the grant ", subject(id), ". This requires the scope billing."],
+    intro: [
+      subject(identifier),
+      " loses the balance of the grant ",
+      subject(id),
+      ...nameType(type),
+      ". This requires the scope billing.",
+    ],
     async apply(send) {
       const body = { type, identifier, id };
-      return describeRevocation(await send("POST", withQuery("grants/revoke", { binding }), { body }));
+      const grant = await send("POST", withQuery("grants/revoke", { binding }), { body });
+      return grant.isReplayed ? "This grant was already revoked. Nothing was changed." : describeRevocation(grant);
     },
   });
 }

@@ -1,6 +1,7 @@
 /** The overview: the health findings, the cluster's checks and most denied customers, and this node's requests. */
 
 import { Chart } from "../chart.js";
+import { nowMs } from "../clock.js";
 import { banner, fill, h, patch, section, tile } from "../dom.js";
 import { formatCount, formatDuration, formatLatency, formatRate, safeText } from "../format.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
@@ -49,7 +50,7 @@ function partialBanner({ missingNodes }) {
 function mostDenied({ limiters, sinceTime, missingNodes }) {
   const who = missingNodes.length > 0 ? "The included nodes have" : "The cluster has";
   if (limiters.length === 0) return emptyBox(`${who} not denied any checks recently.`);
-  return staticTable(`Most denied in the last ${formatDuration(Date.now() - sinceTime)}`, limiters, [
+  return staticTable(`Most denied in the last ${formatDuration(nowMs() - sinceTime)}`, limiters, [
     { title: "Identifier", cell: customerLink },
     { title: "Limiter", cell: (row) => safeText(row.name ?? row.id) },
     { title: "Outcome", cell: (row) => (row.wouldDeny ? "Allowed, but a soft limit would deny" : "Denied") },

@@ -6,6 +6,7 @@ import { confirmChange, subject } from "../change.js";
 import { field, h, textInput } from "../dom.js";
 import { escapeText } from "../format.js";
 import { readName } from "../input.js";
+import { sessionSignal } from "../lifetime.js";
 import { describeRate, toLimitKey } from "../limits.js";
 import { capField, changeFields, readCap, readChange } from "./limit-editor.js";
 import { policyPath } from "./policy-change.js";
@@ -15,8 +16,23 @@ import { policyPath } from "./policy-change.js";
 /** @typedef {{ binding: string, type: string, limits: Limit[], plans: Plan[] }} Policy */
 /** @typedef {(method: string, path: string, options?: object) => Promise<any>} Send */
 
+const CHANGED = "The plan has changed since you opened it.";
+
 /** @type {(policy: Policy, name?: string) => string | undefined} */
 const serializePlan = ({ plans }, name) => JSON.stringify(plans.find((plan) => plan.name === name)?.limits);
+
+/**
+ * Throws a conflict unless the stored plan is `expected`. A plan has no revision, so the node would replace or delete
+ * one that the user has not seen.
+ * @param {Policy} policy
+ * @param {string | undefined} name
+ * @param {string | undefined} expected
+ * @param {string} detail
+ */
+async function expectPlan(policy, name, expected, detail) {
+  const stored = await getJson(withQuery(policyPath(policy), { binding: policy.binding }), { signal: sessionSignal() });
+  if (serializePlan(stored, name) !== expected) throw toError({ title: "Conflict", code: "revision_changed", detail });
+}
 
 /**
  * Opens the dialog that stores a plan. If `plan` has no name, the user creates one.
@@ -47,12 +63,8 @@ export function editPlan(policy, plan) {
       const name = readName(input);
       const changes = groups.map(({ name, elements }) => [name, { ...readChange(elements), ...readCap(elements) }]);
       const limits = Object.fromEntries(changes.filter(([, change]) => JSON.stringify(change) !== "{}"));
-      // A plan has no revision, so the node would replace one that the user has not seen.
-      const stored = serializePlan(await getJson(withQuery(policyPath(policy), { binding })), name);
-      if (stored !== (isNew ? undefined : serializePlan(policy, name))) {
-        const detail = isNew ? "A plan with this name already exists." : "The plan has changed since you opened it.";
-        throw toError({ title: "Conflict", code: "revision_changed", detail });
-      }
+      if (isNew) await expectPlan(policy, name, undefined, "A plan with this name already exists.");
+      else await expectPlan(policy, name, serializePlan(policy, name), CHANGED);
       await send("PUT", withQuery(policyPath(policy, "plans", name), { binding, confirm }), { body: { limits } });
       return "The plan was saved.";
     },
@@ -70,8 +82,10 @@ export function deletePlan(policy, { name }) {
     fields: [],
     /** @param {Send} send */
     async apply(send) {
+      await expectPlan(policy, name, serializePlan(policy, name), CHANGED);
       const path = withQuery(policyPath(policy, "plans", name), { binding: policy.binding });
-      return (await send("DELETE", path)).existed ? "The plan was deleted." : "The plan had already been deleted.";
+      await send("DELETE", path);
+      return "The plan was deleted.";
     },
   });
 }

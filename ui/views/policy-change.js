@@ -1,11 +1,13 @@
 /** The dialogs that change policies and terms. */
 
-import { encodePath, withQuery } from "../api.js";
+import { encodePath, getJson, toError, withQuery } from "../api.js";
 import { confirmChange, subject } from "../change.js";
+import { nowMs } from "../clock.js";
 import { field, h, select, textInput, timeInput } from "../dom.js";
 import { escapeText, formatCount } from "../format.js";
 import { inputError, readName, readTime } from "../input.js";
-import { parseLimit, readOverrides } from "../limits.js";
+import { sessionSignal } from "../lifetime.js";
+import { listTerms, parseLimit, readOverrides } from "../limits.js";
 import { capField, changeFields, limitEditor, readCap, readChange, readLimits } from "./limit-editor.js";
 
 /** Returns the path of a policy, or of something below it, without the binding. */
@@ -61,7 +63,7 @@ export function deletePolicy(policy) {
   });
 }
 
-const futureTime = (label, ms) => field(label, timeInput("time", ms, Date.now()));
+const futureTime = (label, ms) => field(label, timeInput("time", ms, nowMs()));
 
 // The form of a term has a `title`, `fields` that show the stored value, and `read`, which returns the request fields.
 
@@ -112,17 +114,34 @@ function overrideForm(limit, change) {
     if (JSON.stringify(override) === "{}") throw inputError("Enter a value, or remove the override under Terms.");
     return { overrides: { [key]: { ...override, expiresTime: readTime(inputs.time) } } };
   }
-  return { title: `Override of ${escapeText(key)}`, fields, read };
+  return { title: `Override of ${key}`, fields, read };
 }
 
 function capForm({ key }, cap = {}) {
   const fields = [capField(cap, true), futureTime("Until, in your local time (optional)", cap.expiresTime)];
   const read = (inputs) => ({ overrides: { [key]: { ...readCap(inputs), expiresTime: readTime(inputs.time) } } });
-  return { title: `Cap of ${escapeText(key)}`, fields, read };
+  return { title: `Cap of ${key}`, fields, read };
 }
 
-function changeTerms(send, { binding, type, identifier }, change, confirm) {
-  return send("POST", withQuery("terms", { binding }), { body: { type, identifier, ...change, confirm } });
+/** Reads an identifier's terms. Under a type without a policy, the node finds only those of blocked identifiers. */
+export function readTerms({ binding, type, identifier }, signal) {
+  return getJson(withQuery("terms", { binding, type, identifier }), { signal }).catch((error) => {
+    if (error.status !== 404) throw error;
+    return {};
+  });
+}
+
+/** Sends a `change` of the term `title`. Terms have no revision, so the page checks that `rule` still has its value. */
+async function changeTerm(send, rule, title, change, confirm) {
+  const { binding, type, identifier } = rule;
+  // Without the limits, the text does not depend on other terms.
+  const describe = (terms) => listTerms({ ...terms, limits: undefined }).find((term) => term.title === title)?.text;
+  const stored = describe(await readTerms(rule, sessionSignal()));
+  if (stored !== describe(rule)) {
+    const detail = `This term has changed since you opened it, so this attempt saved nothing. It is now: ${stored ?? "not set"}.`;
+    throw toError({ title: "Conflict", code: "revision_changed", detail });
+  }
+  await send("POST", withQuery("terms", { binding }), { body: { type, identifier, ...change, confirm } });
 }
 
 /** Opens the dialog that blocks the identifier on a customer's card. This is the only term that needs no policy. */
@@ -140,7 +159,7 @@ export function confirmBlock(rule) {
     ],
     fields: group,
     async apply(send, confirm) {
-      await changeTerms(send, rule, read(group.elements), confirm);
+      await changeTerm(send, rule, "Block", read(group.elements), confirm);
       return "The block was saved.";
     },
   });
@@ -150,7 +169,7 @@ export function confirmUnblock(rule) {
   confirmChange("Unblock this customer?", "Unblock", rule.identifier, {
     intro: [subject(rule.identifier), " will no longer be blocked under the type ", subject(rule.type), "."],
     async apply(send) {
-      await changeTerms(send, rule, { remove: ["block"] });
+      await changeTerm(send, rule, "Block", { remove: ["block"] });
       return "The block was removed.";
     },
   });
@@ -170,12 +189,13 @@ export function setTerm({ rule, policy: { plans }, limiter }) {
   ].flat();
   const group = h("fieldset", { class: "stack" }, forms[0].fields);
   const onchange = () => group.replaceChildren(...forms[choice.value].fields.filter(Boolean));
-  const choice = select({ name: "term", onchange }, [...forms.map(({ title }) => title).entries()]);
+  const choice = select({ name: "term", onchange }, [...forms.map(({ title }) => escapeText(title)).entries()]);
   confirmChange("Set a term?", "Set", rule.identifier, {
     intro: ["This replaces one term of ", subject(rule.identifier), ", and changes no other."],
     fields: [field("Term", choice), group],
     async apply(send, confirm) {
-      await changeTerms(send, rule, forms[choice.value].read(group.elements), confirm);
+      const { title, read } = forms[choice.value];
+      await changeTerm(send, rule, title, read(group.elements), confirm);
       return "The term was saved.";
     },
   });
@@ -183,16 +203,14 @@ export function setTerm({ rule, policy: { plans }, limiter }) {
 
 /** Asks the user for confirmation, and removes one of the terms that `listTerms` returns. */
 export function removeTerm(rule, { title, removal }) {
+  const effect = removal.removeCaps
+    ? "Unless their plan or the policy has a cap, their overage on a soft limit becomes unlimited."
+    : "This can raise or lower what they may use.";
   confirmChange("Remove this term?", "Remove", rule.identifier, {
     isDanger: true,
-    intro: [
-      subject(rule.identifier),
-      " loses the term ",
-      subject(title),
-      " at once, which can lower their limits. All other terms stay.",
-    ],
+    intro: [subject(rule.identifier), " loses the term ", subject(title), ` at once. ${effect} All other terms stay.`],
     async apply(send, confirm) {
-      await changeTerms(send, rule, removal, confirm);
+      await changeTerm(send, rule, title, removal, confirm);
       return "The term was removed.";
     },
   });

@@ -101,7 +101,7 @@ export function mount(container, { query }, viewSignal) {
 
   function addRequest(event) {
     if (event.binding === null && binding !== EVERYTHING) return;
-    if (outcome === "denied" && event.status !== 429) return;
+    if (outcome === "denied" && !isDenial(event)) return;
     received += 1;
     rows.push({ ...event, key: String(received) });
     if (rows.length >= 2 * ROWS_MAX) rows = rows.slice(-ROWS_MAX);
@@ -159,8 +159,14 @@ export function mount(container, { query }, viewSignal) {
   follow();
 }
 
+/** A check without a reason of its own was within its limits, but another check of its atomic batch was not. */
+const isDeniedWithBatch = ({ status, identifier, reason, code }) =>
+  status === 429 && Boolean(identifier) && !reason && !code;
+const isDenial = (event) => event.status === 429 && !event.code && !isDeniedWithBatch(event);
+
 /** Renders a request's status. A 429 is only a warning, because denying is a limiter's purpose. */
-function statusTag({ status, wouldDeny, reason }) {
+function statusTag(event) {
+  const { status, wouldDeny, reason, code } = event;
   const state = status >= 500 ? "bad" : status >= 400 || wouldDeny ? "warn" : "ok";
   return h(
     "span",
@@ -168,6 +174,8 @@ function statusTag({ status, wouldDeny, reason }) {
     String(status),
     wouldDeny && " would deny",
     reason && ` ${REASONS[reason]}`,
+    code && ` ${code.replaceAll("_", " ")}`,
+    isDeniedWithBatch(event) && " with its batch",
   );
 }
 

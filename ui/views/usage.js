@@ -64,16 +64,14 @@ export function mount(container, { query }, signal) {
 }
 
 function periodList(values, signal) {
-  const { binding, month, percent } = values;
+  const { binding, month } = values;
   const scope = month ? `the periods that end in ${month}` : "the current period";
   return pagedList({
     signal,
     async read(cursor) {
       const response = await request(withQuery("usage", { ...toParameters(values), limit: PAGE_ROWS, cursor }));
       const page = await response.json();
-      // For the node, an allowance of 0 has reached every percentage, however many credits remain.
-      const periods = page.periods.filter((row) => !percent || row.allowance > 0 || !row.credits?.closing);
-      return { ...readGap(response), cursor: page.cursor, rows: periods.map((row) => ({ ...row, binding })) };
+      return { ...readGap(response), cursor: page.cursor, rows: page.periods.map((row) => ({ ...row, binding })) };
     },
     rank: (one, other) => (month ? other.overage - one.overage : 0) || usedShare(other) - usedShare(one),
     summarize: month && summarizeMonth,

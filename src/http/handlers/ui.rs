@@ -36,6 +36,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "app.js",
     "change.js",
     "chart.js",
+    "clock.js",
     "dom.js",
     "download.js",
     "events.js",
@@ -52,6 +53,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "proof.js",
     "recorder.js",
     "router.js",
+    "sign-out.js",
     "table.js",
     "token.js",
     "watch.js",
@@ -65,6 +67,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "views/customer.js",
     "views/customer-card.js",
     "views/customer-history.js",
+    "views/customer-refresh.js",
     "views/customer-reservations.js",
     "views/limit-editor.js",
     "views/limiter-change.js",
@@ -128,6 +131,7 @@ pub(crate) async fn serve_file(headers: HeaderMap, uri: Uri) -> Response {
 
 /// `GET /ui/access`: tells the page whether it must ask for a token, and whether its token is restricted to a tenant or
 /// to audit logs. If the page found that out by trying, the admin audit log would record its users as refused.
+/// The response also has the cluster's time.
 pub(crate) async fn describe_access(State(api): ApiState, headers: HeaderMap) -> Response {
     let token = api.guard.token(&headers);
     let needs_token = token.is_none() && api.guard.needs_tokens();
@@ -140,6 +144,7 @@ pub(crate) async fn describe_access(State(api): ApiState, headers: HeaderMap) ->
         "isAuditOnly": has_only_logs || token.tenant().is_some(),
         "tenant": token.tenant(),
         "logs": logs,
+        "now": api.cluster.now_ms(),
     });
     (HEADERS, json_response(&access)).into_response()
 }

@@ -92,15 +92,15 @@ test("the audit view and its export apply the same filters and sort order", asyn
   await page.getByRole("button", { name: "More filters" }).click();
   await page.getByRole("combobox", { name: "Order" }).selectOption("asc");
   for (const [name, value, actions] of [
-    ["Action", "placed, cancelled", "placed,cancelled"],
-    ["User", 'bob, "Doe, Ann"', "placed,paid"],
+    ["Action", '"placed", "cancelled"', "placed,cancelled"],
+    ["User", '"bob", "Doe, Ann"', "placed,paid"],
     ["User", "Doe, Ann", "placed"],
     ["Action begins with", "p", "placed,paid"],
-    ["Except user", 'bob, "Doe, Ann"', "cancelled"],
+    ["Except user", '"bob", "Doe, Ann"', "cancelled"],
     ["Except details", "note=by card", "placed,cancelled"],
     ["Contains text", "card", "paid"],
     ["Details", "order.id=17", "placed,paid"],
-    ["Details", 'order.id="17", 18', "placed,paid,cancelled"],
+    ["Details", 'order.id="17", "18"', "placed,paid,cancelled"],
     ["Details", "order.id=17, note=by card", "paid"],
   ]) {
     const input = page.getByRole("textbox", { name, exact: true });

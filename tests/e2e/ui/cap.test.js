@@ -59,7 +59,9 @@ test("a customer's page explains a denial by a cap, and changes or removes the c
     await dialog.getByLabel(label).fill(value);
     await press(dialog, "Set");
     await table("Terms").getByText(`${expected}, until removed`, { exact: true }).waitFor();
-    await table("Timeline").getByText(`${title}: ${expected}, until removed`, { exact: true }).waitFor();
+    // The usage log does not say whether the limit was soft.
+    const logged = expected.replace(/capped at \d+/, "$& if soft");
+    await table("Timeline").getByText(`${title}: ${logged}, until removed`, { exact: true }).waitFor();
   }
   await setTerm("Cap of tokens", "Overage cap", "unlimited", "no overage cap");
   assert.equal(await page.getByText("Denied.", { exact: true }).count(), 0);
@@ -68,8 +70,22 @@ test("a customer's page explains a denial by a cap, and changes or removes the c
   await setTerm("Override of tokens", "Amount", "1000", "1,000");
   await page.getByText(/Denied\. The limit .* has reached its overage cap of 200\./).waitFor();
   await table("Terms").getByRole("row", { name: "Cap of tokens" }).getByRole("button").click();
+  await dialog.getByText("becomes unlimited").waitFor();
   await press(dialog, "Remove");
   await table("Limits").getByText("tokens: 1,000 per calendar year").waitFor();
   await table("Limits").getByText("metered, soft, overage capped at 500").waitFor();
   await checkLayoutsAndClose(page, "cap");
+});
+
+test("a cap on a hard limit is shown as having no effect", async () => {
+  await putPolicy(endpoint, "strict", { limits: [{ ...TOKENS, soft: false }] });
+  const page = await openPage(browser, endpoint, "#/customer?identifier=initech&type=strict");
+  await press(page, "Set a term…");
+  await page.getByRole("dialog").getByLabel("Term").selectOption({ label: "Cap of tokens" });
+  await page.getByLabel("Overage cap").fill("50");
+  await press(page, "Set");
+  await page.getByRole("table", { name: "Terms" }).getByText("a cap of 50 that has no effect").waitFor();
+  assert.doesNotMatch(await page.locator(".card").textContent(), /capped at/);
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
 });

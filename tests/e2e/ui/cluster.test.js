@@ -5,7 +5,7 @@ import { before, test } from "node:test";
 
 import { startCluster } from "../../../clients/js/test/support/cluster.js";
 import { waitFor } from "../../../clients/js/test/support/wait.js";
-import { openPage, saveScreenshot, startBrowser } from "./support/browser.js";
+import { openPage, press, saveScreenshot, startBrowser } from "./support/browser.js";
 import { startClusterWithData, createFileContext, send } from "./support/nodes.js";
 
 const context = createFileContext();
@@ -18,7 +18,7 @@ before(async () => {
 });
 
 test("the cluster view shows the leader, the Raft term and the health of the nodes", async () => {
-  const page = await openPage(browser, cluster.endpoint(2), "#/cluster");
+  const page = await openPage(browser, cluster.endpoint(2), "#/cluster", { allowedOrigins: [cluster.endpoint(3)] });
   await page.locator(".health[data-state=ok]", { hasText: "Node 2 reports no problems" }).waitFor();
   assert.equal(await page.title(), "Cluster · tallykeep");
   const leader = await cluster.leader();
@@ -33,10 +33,9 @@ test("the cluster view shows the leader, the Raft term and the health of the nod
   await page.locator(".tile", { hasText: /Free disk space.*iB/ }).waitFor();
   await page.locator(".tile", { hasText: /Alarm executions\d/ }).waitFor();
   assert.equal(await page.locator("tr:has-text('RATE_LIMITER') [data-title=Objects]").textContent(), "13");
-  // Links to other nodes open the same view there.
-  const link = page.locator('.node[data-node="3"] a');
-  assert.equal(await link.getAttribute("href"), `${cluster.endpoint(3)}/ui#/cluster`);
   await saveScreenshot(page, "cluster");
+  await press(page.locator('.node[data-node="3"]'), new URL(cluster.endpoint(3)).host);
+  await page.waitForURL(`${cluster.endpoint(3)}/ui#/cluster`);
   assert.deepEqual(page.violations, []);
   await page.context().close();
 });
@@ -119,13 +118,29 @@ test("the cluster view names no dead leader, and its error clears when the outag
   await page.context().close();
 });
 
-test("the cluster view keeps showing the last status if the node that serves the page fails", async () => {
+test("a leader that has lost its majority loses its badge", async () => {
+  const leader = await cluster.leader();
+  const page = await openPage(browser, cluster.endpoint(leader), "#/cluster");
+  await page.locator(`.node[data-node="${leader}"][data-role=leader]`).waitFor();
+  const others = [1, 2, 3].filter((id) => id !== leader);
+  for (const id of others) await cluster.signal(id, "SIGKILL");
+  await page.locator(".tile", { hasText: "LeaderNone" }).waitFor();
+  const badges = await page.locator(".pill[data-role=leader]").count();
+  for (const id of others) cluster.start(id);
+  for (const id of [1, 2, 3]) await cluster.waitReady(id);
+  assert.equal(badges, 0);
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+test("the cluster view claims no role or health, but offers the other nodes, if the node that serves the page fails", async () => {
   const page = await openPage(browser, cluster.endpoint(3), "#/cluster");
   await page.locator(".health[data-state=ok]").waitFor();
   await cluster.signal(3, "SIGKILL");
   await page.locator("#trouble", { hasText: "could not be reached" }).waitFor();
-  assert.equal(await page.locator("#trouble a").first().getAttribute("href"), `${cluster.endpoint(1)}/ui#/cluster`);
-  assert.equal(await page.locator(".node").count(), 3);
+  assert.doesNotMatch(await page.locator(".tiles").textContent(), /3 of 3/);
+  assert.equal(await page.locator(".node[data-role=unknown]:not([data-state])").count(), 3);
+  await page.locator("#trouble").getByRole("button", { name: "node 1" }).waitFor();
   await saveScreenshot(page, "cluster-own-node-dead");
   cluster.start(3);
   await cluster.waitReady(3);

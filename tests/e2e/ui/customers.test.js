@@ -1,6 +1,7 @@
 /** Tests the views for customer support: why a customer is denied, what they have used, and who changed their plan. */
 
 import assert from "node:assert/strict";
+import { readFile } from "node:fs/promises";
 import { before, test } from "node:test";
 
 import { startCluster } from "../../../clients/js/test/support/cluster.js";
@@ -431,6 +432,9 @@ test("a prepaid customer sees their credits, and an unused prepaid product shows
   await cells.first().waitFor({ state: "detached" });
   await page.getByRole("link", { name: "acme" }).waitFor();
   assert.equal(await page.getByText("aperture").count(), 0);
+  const [file] = await Promise.all([page.waitForEvent("download"), press(page, "Download statements as CSV")]);
+  const lines = (await readFile(await file.path(), "utf8")).trim().split("\n");
+  assert.equal(lines.length - 1, await page.locator("tbody tr").count());
   assert.deepEqual(page.violations, []);
   await page.context().close();
 });

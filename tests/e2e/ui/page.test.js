@@ -147,7 +147,7 @@ test("the page can be navigated by keyboard, with a visible focus outline", asyn
 
 test("the focused element keeps its focus when the data refreshes", async () => {
   const page = await openPage(browser, endpoint, "#/cluster");
-  const link = page.locator('.node[data-node="2"] a');
+  const link = page.locator('.node[data-node="2"] button');
   await link.waitFor();
   await link.focus();
   const firstRefresh = page.waitForResponse(/\/admin\/cluster/);

@@ -8,7 +8,7 @@ import { promisify } from "node:util";
 
 import { binary } from "../../../clients/js/test/support/cluster.js";
 import { waitFor } from "../../../clients/js/test/support/wait.js";
-import { findAccessibilityIssues, openPage, saveScreenshot, startBrowser } from "./support/browser.js";
+import { findAccessibilityIssues, openPage, press, saveScreenshot, startBrowser } from "./support/browser.js";
 import { startClusterWithData, createFileContext } from "./support/nodes.js";
 
 const context = createFileContext();
@@ -128,7 +128,7 @@ test("the token is sent in a header, and never appears in a URL, cookie or local
   // After the token is removed, the page prompts for one again.
   await page.getByRole("button", { name: "Sign out" }).click();
   await page.getByRole("dialog", { name: "Token" }).filter({ hasText: "requires an API token" }).waitFor();
-  assert.equal(await page.evaluate(() => sessionStorage.length), 0);
+  assert.equal(await page.evaluate(() => sessionStorage.getItem("tallykeep-token")), null);
   assert.deepEqual(page.violations, []);
   await page.context().close();
 });
@@ -170,6 +170,65 @@ test("audit entries can be filtered by the API token that wrote them", async () 
   await page.keyboard.press("Enter");
   await page.getByText("Showing 1 entry").waitFor();
   assert.match(await page.locator("tbody").textContent(), /signed/);
+  assert.deepEqual(page.violations, []);
+  await page.context().close();
+});
+
+for (const isCached of [false, true]) {
+  test(`no node stays signed in behind Back or Forward, ${isCached ? "with" : "without"} the browser's page cache`, async (t) => {
+    const own = await startBrowser(t, { ignoreDefaultArgs: isCached ? ["--disable-back-forward-cache"] : [] });
+    const page = await openPage(own, endpoint, "#/cluster", { allowedOrigins: [cluster.endpoint(2)] });
+    // Playwright's locators do not work in a page that was restored from the cache.
+    const session = await page.context().newCDPSession(page);
+    const run = async (expression) => (await session.send("Runtime.evaluate", { expression })).result.value;
+    const waitUntil = (id, condition) =>
+      waitFor(`node ${id}: ${condition}`, () => run(`origin === "${cluster.endpoint(id)}" && Boolean(${condition})`));
+    const waitForPrompt = (id) =>
+      waitUntil(id, `document.querySelector("dialog") && !sessionStorage["tallykeep-token"]`);
+    async function signIn(id) {
+      await waitForPrompt(id);
+      await run(`document.querySelector("[name=token]").value = "${operator}"`);
+      await run(`document.querySelector("dialog form").requestSubmit()`);
+      await waitUntil(id, `document.querySelector(".node")`);
+    }
+    await signIn(1);
+    await page.reload();
+    await run("window.isOriginal = true");
+    await page.getByText(new URL(cluster.endpoint(2)).host).click();
+    await signIn(2);
+    await run("history.back()");
+    await signIn(1);
+    assert.equal(await run("window.isOriginal === true"), isCached);
+    await run(`document.getElementById("sign-out").click()`);
+    await run("history.forward()");
+    await waitForPrompt(2);
+    assert.deepEqual(page.violations, []);
+  });
+}
+
+test("signing out reaches the node's other tabs, and no search remains, even behind Back", async () => {
+  const page = await openPage(browser, endpoint, "#/audit?userId=user-1");
+  await enterToken(page, operator);
+  await page.getByText("Showing 3 entries").waitFor();
+  await page.getByLabel("User", { exact: true }).fill("user-2");
+  await press(page, "Search");
+  await page.getByRole("link", { name: "user-2" }).first().waitFor();
+  const other = await page.context().newPage();
+  await other.goto(`${endpoint}/ui#/customer?identifier=user-3`);
+  await enterToken(other, `tallykeep://${operator}@127.0.0.1:7001`);
+  await other.locator(".card").first().waitFor();
+
+  const readTraces = (tab) =>
+    tab.evaluate(() => [location.href, history.state, [...document.querySelectorAll("input")].map((one) => one.value)]);
+  await press(page, "Sign out");
+  for (const tab of [page, other]) {
+    await tab.getByRole("dialog", { name: "Token" }).waitFor();
+    assert.doesNotMatch(JSON.stringify(await readTraces(tab)), /user-/);
+  }
+  await enterToken(page, operator);
+  await page.getByText("Showing 13 entries").waitFor();
+  await Promise.all([page.waitForResponse("**/query"), page.goBack()]);
+  assert.doesNotMatch(JSON.stringify(await readTraces(page)), /user-/);
   assert.deepEqual(page.violations, []);
   await page.context().close();
 });

@@ -30,9 +30,10 @@ const TYPES = {
 /** Matches Chromium's message for a failed request. Tests cause such failures on purpose, so they are ignored. */
 const NETWORK_ERROR = /^Failed to load resource: /;
 
-export async function startBrowser(context) {
+/** Starts Chromium. `options` are passed to Playwright. */
+export async function startBrowser(context, options) {
   const executablePath = process.env.CHROMIUM_BIN ?? "/usr/bin/chromium";
-  const browser = await chromium.launch({ executablePath, args: ["--no-sandbox", "--disable-gpu"] });
+  const browser = await chromium.launch({ executablePath, args: ["--no-sandbox", "--disable-gpu"], ...options });
   context.after(() => browser.close());
   return browser;
 }
