@@ -135,6 +135,7 @@ export function mount(container, route, viewSignal) {
   let activeQuery;
   /** `query`, with the times that the list covers instead of a range such as "Last hour". */
   let pinned = query;
+  let ownHash = location.hash;
   let following;
   /** Is aborted by the next search. */
   let searchSignal;
@@ -206,11 +207,14 @@ export function mount(container, route, viewSignal) {
    */
   function pinRange() {
     if (query.range === "custom" || activeQuery.startTime === undefined) return;
+    // The user may have followed a link whose `hashchange` is still to come.
+    if (location.hash !== ownHash) return;
     const endTime = entries.reduce((latest, { timestamp }) => Math.max(latest, timestamp), nowMs());
     const [from, to] = [activeQuery.startTime, endTime].map((ms) => new Date(ms).toISOString());
     // A list that follows the log has no end.
     pinned = { ...query, range: "custom", from, to: following ? undefined : to };
     history.replaceState({ ...history.state, query }, "", link(["audit"], { ...pinned, follow: following && "true" }));
+    ownHash = location.hash;
   }
 
   async function search(signal) {

@@ -55,10 +55,13 @@ export function mount(container, { query }, signal) {
       path: withQuery(route, { ...toQuery(readForm(form)), format: "csv" }),
       name: `${what}-${month.value || "current"}`,
     }));
-  const downloads = actions(
-    csvButton("statements", "usage", toParameters),
-    csvButton("credits", "grants", ({ binding, month }) => ({ binding, month })),
-  );
+  const statements = csvButton("statements", "usage", toParameters);
+  const credits = csvButton("credits", "grants", ({ binding, month }) => ({ binding, month }));
+  // The node cannot filter credits by a percentage, so the file would have customers that the list lacks.
+  const offerCredits = () => (credits.hidden = "percent" in readForm(form));
+  form.addEventListener("input", offerCredits);
+  offerCredits();
+  const downloads = actions(statements, credits);
   const values = readForm(form);
   fill(container, form, downloads, statuses, periodList(values, signal), values.month && creditList(values, signal));
 }

@@ -435,6 +435,7 @@ test("a prepaid customer sees their credits, and an unused prepaid product shows
   const [file] = await Promise.all([page.waitForEvent("download"), press(page, "Download statements as CSV")]);
   const lines = (await readFile(await file.path(), "utf8")).trim().split("\n");
   assert.equal(lines.length - 1, await page.locator("tbody tr").count());
+  assert.ok(await page.getByText("Download credits as CSV").isHidden());
   assert.deepEqual(page.violations, []);
   await page.context().close();
 });
