@@ -30,6 +30,7 @@ test("the client stops resending usage five minutes after an attempt with an unk
   ];
   const keys = [];
   const node = await startFakeNode(t, ({ url, headers }, response) => {
+    if (url.includes("/cancel")) return problem(response, 404, "not_found");
     if (url.startsWith("/check/batch")) return fail(response, "unknown_outcome");
     if (url.startsWith("/check")) return json(response, 200, {});
     const [code, elapsedMs] = steps[keys.push(headers["idempotency-key"]) - 1];

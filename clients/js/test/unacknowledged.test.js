@@ -5,7 +5,8 @@ import test from "node:test";
 
 import { Client } from "tallykeep-client";
 
-import { Outbox } from "../dist/transport/outbox.js";
+import { getLimiter } from "../dist/client.js";
+import { UnacknowledgedCalls } from "../dist/limits/unacknowledged.js";
 import { stopClock } from "./support/clock.js";
 import { captureErrors } from "./support/console.js";
 import { ALLOWED, json, problem, startFakeNode } from "./support/fake.js";
@@ -91,10 +92,17 @@ test("an unreleased reservation and its cost are logged when its idempotency key
 });
 
 test("an unacknowledged reservation that does not fit into the queue is logged", async (t) => {
-  t.mock.getter(Outbox.prototype, "size", () => 101);
   const { client, countLogged } = await setUp(t, "deny");
-  await client.reserve(CHECK);
+  const { route, settlements } = getLimiter(client);
+  const unacknowledged = new UnacknowledgedCalls(route, settlements);
+  const add = (count) => {
+    const calls = Array(count).fill({ isReservation: true, options: {} });
+    unacknowledged.addReservations(route.buildBatch("reservations", ""), calls, performance.now());
+  };
+  add(100_000);
+  add(1);
   assert.equal(countLogged(), 1);
+  unacknowledged.outbox.delete(unacknowledged.outbox.list()[0]);
 });
 
 for (const [retry, retryAfter] of Object.entries({ foreground: "0", background: "600" })) {

@@ -12,7 +12,7 @@ import type { WaitUntil } from "../env.js";
 import { type Reply, TallykeepError } from "../error.js";
 import { capacityOf, LocalCounts, type LocalHold } from "./local-counts.js";
 import type { Settings } from "../options.js";
-import type { ReleaseOutcome } from "./unacknowledged.js";
+import type { UndoOutcome } from "./unacknowledged.js";
 import { UsageReports } from "./reports.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import { OutageWarnings, type Outcome } from "./warnings.js";
@@ -41,8 +41,8 @@ interface DecideOptions {
   ttlMs?: number | undefined;
   /** Whether the cluster may bill the request although no decision arrived. */
   mayBeBilled?: boolean | undefined;
-  /** The usage of a request that may be billed is logged, unless its unacknowledged reservation is released. */
-  released?: ReleaseOutcome | undefined;
+  /** The usage of a request that may be billed is logged, unless that request is undone. */
+  undone?: UndoOutcome | undefined;
   ctx?: WaitUntil | undefined;
 }
 
@@ -101,7 +101,7 @@ export class Fallback {
    * @param error The reason why the cluster returned no decision.
    */
   decide(checks: readonly Check[], error: unknown, options: DecideOptions): Decision {
-    const { listsResults, ignoresPolicy, ttlMs, mayBeBilled, released, ctx } = options;
+    const { listsResults, ignoresPolicy, ttlMs, mayBeBilled, undone, ctx } = options;
     const nowMs = Date.now();
     const mode = this.#settings?.fallback ?? "local";
     const heedsBlocks = mode !== "allow" && !ignoresPolicy;
@@ -140,7 +140,7 @@ export class Fallback {
     const results = byLimit.map((limits) => (limits.length === 0 ? unenforced : combineLimitResults(limits)));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
-    const report = (billed: readonly Check[], actual?: Cost, hasFailed = false, isInDoubt = mayBeBilled) => {
+    const reportNow = (billed: readonly Check[], actual?: Cost, hasFailed = false, isInDoubt = mayBeBilled) => {
       for (const [index, check] of billed.entries()) {
         const metered = defined[index]?.filter((limit) => limit.metered);
         if (metered?.length === 0) continue;
@@ -152,6 +152,10 @@ export class Fallback {
         }
       }
     };
+    const report = (billed: readonly Check[], actual?: Cost, hasFailed?: boolean) => {
+      if (mayBeBilled && undone) undone.listen((isUndone) => reportNow(billed, actual, hasFailed, !isUndone));
+      else reportNow(billed, actual, hasFailed);
+    };
     const result = { ...summary, ...details, counted: false };
     const isCounted = byLimit.some((some) => some.length > 0);
     this.warnings.recordCheck(!result.allowed ? "exhausted" : isCounted ? "counted" : "uncounted", error);
@@ -161,11 +165,18 @@ export class Fallback {
       const billed = addUnreservedNames(cost, checks, defined);
       const omission = validateCommit(cost, billed, defined);
       hold.settle(cost, atMs, hasFailed);
-      if (mayBeBilled && released) released.listen((isReleased) => report(billed, cost, hasFailed, !isReleased));
-      else report(billed, cost, hasFailed);
+      report(billed, cost, hasFailed);
       return omission;
     };
     return { result, hold: { ...hold, settle } };
+  }
+
+  /** Returns true unless the cluster is known to bill nothing for the check. */
+  mayBeMetered({ type, config, cost }: Check): boolean {
+    if (config !== undefined) return false;
+    const limits = this.#plans.get(toKey(type))?.limits;
+    if (limits === undefined) return listAmounts(cost ?? 1).some((amount) => amount > 0);
+    return limits.some((limit) => limit.metered && costForLimit(limit, cost ?? 1, 0) > 0);
   }
 
   /**

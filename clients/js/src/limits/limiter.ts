@@ -4,13 +4,14 @@
  */
 
 import { Backlog, LANES } from "./backlog.js";
+import { logBilledDenial } from "./cancellation.js";
 import { type Check, PROBE, type RateLimitResult, uncountedDenial, parseResult } from "./check.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import type { WaitUntil } from "../env.js";
 import { hasCode, isTemporary, isUndecided, batchItem, type Reply, parseReply } from "../error.js";
 import { Fallback } from "./fallback.js";
 import type { LocalHold } from "./local-counts.js";
-import { type ReleaseOutcome, UnacknowledgedReservations } from "./unacknowledged.js";
+import { UnacknowledgedCalls, type UndoOutcome } from "./unacknowledged.js";
 import { Settlements } from "./settlements.js";
 import { Batcher, type BatchItem, type Exchange } from "../transport/batcher.js";
 import { BATCHES, UNBATCHED } from "../transport/queue.js";
@@ -38,8 +39,10 @@ export type Resolve = (result: RateLimitResult, held?: string | LocalHold) => vo
 /** A call that is waiting for its decision. It is rejected only for programming or configuration errors. */
 export class PendingDecision implements BatchItem {
   readonly json: string;
-  /** Set if the call has left an unacknowledged reservation. */
-  released: ReleaseOutcome | undefined;
+  /** When the call was made, in milliseconds since the Unix epoch. */
+  readonly time = Date.now();
+  /** Set if the call has left an unacknowledged reservation or check, which the client is undoing. */
+  undone: UndoOutcome | undefined;
   /** The backlog in which this call is counted as waiting. It is unset once the call has a result or an error. */
   backlog: Backlog | undefined;
 
@@ -57,6 +60,10 @@ export class PendingDecision implements BatchItem {
     return "checks" in this.body ? this.body.checks : [this.body];
   }
 
+  get isReservation(): boolean {
+    return this.body.ttlMs !== undefined;
+  }
+
   onReply(reply: Reply, request?: WireRequest): void {
     this.#leaveBacklog();
     try {
@@ -69,7 +76,7 @@ export class PendingDecision implements BatchItem {
 
   onError(error: unknown, request?: WireRequest): void {
     this.#leaveBacklog();
-    const isUnacknowledged = this.released !== undefined;
+    const isUnacknowledged = this.undone !== undefined;
     const isLost = isUnacknowledged && hasCode(error, "reservation_expired");
     if (!isLost && !isUndecided(error)) return this.reject(error);
     const { ctx, ignoresPolicy } = this.options;
@@ -77,9 +84,18 @@ export class PendingDecision implements BatchItem {
     // A reservation whose response was lost cannot be committed, so the cluster bills it only on expiry.
     const mayBeBilled = (isUnacknowledged || request?.mayBeApplied) && (ttlMs === undefined || onExpiry === "charge");
     const listsResults = "checks" in this.body;
-    const options = { listsResults, ignoresPolicy, ttlMs, mayBeBilled, released: this.released, ctx };
+    const options = { listsResults, ignoresPolicy, ttlMs, mayBeBilled, undone: this.undone, ctx };
     const { result, hold } = this.fallback.decide(this.checks, error, options);
+    if (!result.allowed && !this.isReservation) this.#logUnlessCancelled();
     this.resolve(result, hold);
+  }
+
+  #logUnlessCancelled(): void {
+    if (this.undone === undefined) return;
+    const billable = this.checks.filter((check) => this.fallback.mayBeMetered(check));
+    this.undone.listen((isUndone) => {
+      if (!isUndone) for (const check of billable) logBilledDenial(check, this.time);
+    });
   }
 
   #leaveBacklog(): void {
@@ -92,7 +108,7 @@ export class Limiter {
   readonly fallback: Fallback;
   readonly charges: Batcher;
   readonly settlements: Settlements;
-  readonly #unacknowledged: UnacknowledgedReservations;
+  readonly #unacknowledged: UnacknowledgedCalls;
   /** The batchers, by lane. */
   readonly #checks: Batcher<PendingDecision>[];
   readonly #reservations: Batcher<PendingDecision>[];
@@ -108,9 +124,9 @@ export class Limiter {
     this.fallback = new Fallback(route);
     this.charges = new Batcher(route, "charges");
     this.settlements = new Settlements(route);
-    this.#unacknowledged = new UnacknowledgedReservations(route, this.settlements);
+    this.#unacknowledged = new UnacknowledgedCalls(route, this.settlements);
     const lanes = Object.values(LANES);
-    this.#checks = lanes.map((lane) => new Batcher(route, "checks", this.#exchange, lane));
+    this.#checks = lanes.map((lane) => new Batcher(route, "checks", this.#exchangeChecks, lane));
     this.#reservations = lanes.map((lane) => new Batcher(route, "reservations", this.#exchangeReservations, lane));
   }
 
@@ -132,7 +148,7 @@ export class Limiter {
   /** Waits for the background work so far, or abandons it once the cluster has acknowledged nothing for a timeout. */
   async flush(): Promise<void> {
     const startMs = performance.now();
-    // A cancelled call can leave an unacknowledged reservation, which can lead to a release and a report.
+    // An aborted call can leave an unacknowledged reservation. Undoing a call can lead to a release and a report.
     await Promise.all(this.settlements.expected);
     await this.#unacknowledged.outbox.flush(startMs);
     const sinceMs = Math.max(startMs, this.#unacknowledged.outbox.acknowledgedMs);
@@ -143,7 +159,11 @@ export class Limiter {
     let request: WireRequest | undefined;
     try {
       request = this.route.buildPost("/check/batch", pending.json, pending.options);
-      pending.onReply(await this.#exchange(() => this.route.cluster.send(request!, lane), [pending], request), request);
+      const { cluster } = this.route;
+      const isKeyGenerated = pending.options.idempotencyKey === undefined;
+      const deadlineMs = isKeyGenerated ? performance.now() + cluster.settings.timeoutMs : undefined;
+      const send = () => cluster.send(request!, lane);
+      pending.onReply(await this.#exchangeChecks(send, [pending], request, deadlineMs), request);
     } catch (error) {
       pending.onError(error, request);
     }
@@ -152,7 +172,6 @@ export class Limiter {
   readonly #exchange = async (
     send: () => Promise<WireResponse>,
     batch: readonly PendingDecision[],
-    _request: WireRequest,
     deadlineMs = performance.now() + this.route.cluster.settings.timeoutMs,
   ) => {
     // An outage may have started while the batch was queued. In a Worker, batches never wait, and this batch is the
@@ -167,12 +186,27 @@ export class Limiter {
     return reply;
   };
 
+  readonly #exchangeChecks: Exchange<PendingDecision> = async (send, batch, request, deadlineMs) => {
+    // A caller may repeat its own key to get the decision.
+    if (deadlineMs === undefined) return this.#exchange(send, batch);
+    let reply: Reply | undefined;
+    try {
+      reply = await this.#exchange(send, batch, deadlineMs);
+      return reply;
+    } finally {
+      const isInDoubt = (call: PendingDecision, index: number) =>
+        (reply === undefined || lacksDecision(isAtomicCheck(call.body) ? reply : batchItem(reply, index))) &&
+        call.checks.some((check) => this.fallback.mayBeMetered(check));
+      if (request.mayBeApplied) this.#unacknowledged.addChecks(request, batch, isInDoubt, deadlineMs);
+    }
+  };
+
   readonly #exchangeReservations: Exchange<PendingDecision> = async (send, batch, request, deadlineMs) => {
     // A caller may repeat its own key to get the reservation, and may already have used it.
-    if (deadlineMs === undefined) return this.#exchange(send, batch, request);
+    if (deadlineMs === undefined) return this.#exchange(send, batch);
     let isDecided = false;
     try {
-      const reply = await this.#exchange(send, batch, request, deadlineMs);
+      const reply = await this.#exchange(send, batch, deadlineMs);
       isDecided = !isTemporary(reply.status, Object(reply.body).code);
       for (const [index, call] of batch.entries()) {
         const result = batchItem(reply, index);
@@ -182,7 +216,7 @@ export class Limiter {
       }
       return reply;
     } finally {
-      if (!isDecided && request.mayBeApplied) this.#unacknowledged.add(request, batch, deadlineMs);
+      if (!isDecided && request.mayBeApplied) this.#unacknowledged.addReservations(request, batch, deadlineMs);
     }
   };
 
@@ -227,6 +261,11 @@ export class Limiter {
     ctx?.waitUntil(probed);
     return true;
   }
+}
+
+/** Returns true if the fallback decides the check that has this reply. A denial by the cluster is a 429 too. */
+function lacksDecision({ status, body }: Reply): boolean {
+  return !("allowed" in Object(body)) && isTemporary(status, Object(body).code);
 }
 
 function isAtomicCheck(body: DecisionBody): boolean {

@@ -1,0 +1,27 @@
+/** The request that cancels unacknowledged checks, and its result (docs/reference/api.md). */
+
+import { type Reply, replyError } from "../error.js";
+import type { WireRequest } from "../transport/transport.js";
+import type { Check } from "./check.js";
+
+/** @param items The positions of the checks to cancel. Undefined for all, which an atomic batch requires. */
+export function buildCancellation({ path, headers, body }: WireRequest, items: number[] | undefined): WireRequest {
+  const selection = items === undefined ? "" : `&items=${items.join()}`;
+  return { method: "POST", path: path.replace("?", "/cancel?") + selection, headers, body };
+}
+
+/**
+ * Returns why a cancelled check may still be billed, or undefined if it certainly is not.
+ * @param mayKeyBeExpired Whether the cluster may have forgotten the check before it received the cancellation.
+ */
+export function explainDoubt(result: Reply, mayKeyBeExpired: boolean): Error | string | undefined {
+  const { found, unrefunded } = Object(result.body) as { found?: boolean; unrefunded?: number };
+  if (result.status !== 200 || found === undefined) return replyError("cancellation", result);
+  if (unrefunded) return `the cluster could not refund ${unrefunded} of its cost`;
+  return found || !mayKeyBeExpired ? undefined : "its idempotency key may have expired";
+}
+
+/** Logs a check that was denied, but not cancelled. This may be a wrong bill, so it is never summarized. */
+export function logBilledDenial({ type, identifier, cost = 1 }: Check, time: number): void {
+  console.error(`tallykeep: a denied check may be billed: ${JSON.stringify({ type, identifier, cost, time })}`);
+}
