@@ -21,7 +21,9 @@ import { type ClientOptions, parseOptions, validateToken } from "./options.js";
 import { Batcher } from "./transport/batcher.js";
 import { type BindingRoute, Cluster } from "./transport/cluster.js";
 import {
+  mergeOptions,
   rejectAbsentValues,
+  rejectExtraOptions,
   rejectUnknownOptions,
   validateChoice,
   validateInteger,
@@ -36,7 +38,7 @@ export interface Subject {
    * characters) is counted under a name derived from it, and an empty one as `-`.
    */
   identifier: Id;
-  /** A name that you choose. Calls with the same type and identifier share their counts. It is optional with `limits`. */
+  /** A name that you choose. Calls with the same type, identifier and limit share a count. It is optional with `limits`. */
   type?: string | undefined;
 }
 
@@ -85,14 +87,19 @@ export interface TimeOption {
   time?: Time | undefined;
 }
 
+type CorrectionOptions = TimeOption & KeyOption;
+type CheckList = { checks: readonly RateLimitCheck[] };
+
 /** Maximum number of checks in an atomic batch. */
 const CHECKS_MAX = 16;
 const CHECK_FIELDS = ["identifier", "type", "limits", "cost"];
-const DECISION_FIELDS = ["waitMs", "signal", "idempotencyKey", "ctx"];
-const RESERVE_FIELDS = [...DECISION_FIELDS, "ttlMs", "onExpiry"];
+const KEY_FIELDS = ["idempotencyKey"] as const;
+const DECISION_FIELDS = ["waitMs", "signal", ...KEY_FIELDS, "ctx"] as const;
+const RESERVE_FIELDS = [...DECISION_FIELDS, "ttlMs", "onExpiry"] as const;
+const CORRECTION_FIELDS = ["time", ...KEY_FIELDS] as const;
 const SINGLE_DECISION_FIELDS = [...CHECK_FIELDS, ...DECISION_FIELDS];
 const SINGLE_RESERVE_FIELDS = [...CHECK_FIELDS, ...RESERVE_FIELDS];
-const CHARGE_FIELDS = [...CHECK_FIELDS, "time", "idempotencyKey"];
+const CHARGE_FIELDS = [...CHECK_FIELDS, ...CORRECTION_FIELDS];
 
 /** The key of a client's limiter. It is registered, because an adapter may come from the package's other build. */
 const LIMITER = Symbol.for("tallykeep-client.limiter");
@@ -111,6 +118,9 @@ export function getLimiter(client: Client): Limiter {
  * A client of a tallykeep cluster. Create it once: it keeps the connections, the state of the nodes, and the counters
  * of the `fallback`. Concurrent calls are sent in batches.
  *
+ * A call's options, such as `idempotencyKey`, are its second argument. Except in the calls for audit entries, they may
+ * be fields of the first argument instead.
+ *
  * All calls throw a `TypeError` for an invalid argument or an unknown option, and a `TallykeepError` if the cluster
  * rejects the call or, as with an invalid token or an untrusted certificate, the client is misconfigured. During an
  * outage, the `fallback` option decides checks and reservations. All other calls throw then, although they may have
@@ -128,6 +138,7 @@ export class Client {
    * @throws {TypeError} that names the invalid option.
    */
   constructor(options: ClientOptions = {}) {
+    rejectExtraOptions(arguments, 1);
     const cluster = new Cluster(parseOptions(options));
     const { limiterBinding, logBinding, scriptName } = cluster.settings;
     this.#limiter = getRouteLimiter(cluster.getRoute(limiterBinding, scriptName));
@@ -141,11 +152,12 @@ export class Client {
    * Counts a request if it is within its limits. If the fallback decides, the result has `counted: false`, and metered
    * usage is reported to the cluster later. A Worker must pass `ctx` for that.
    */
-  check(options: RateLimitCheck & DecisionOptions): Promise<RateLimitResult> {
+  check(request: RateLimitCheck & DecisionOptions, options?: DecisionOptions): Promise<RateLimitResult> {
     try {
-      const check = parseCheck(options, SINGLE_DECISION_FIELDS);
-      if (check.config !== undefined && check.type !== undefined) check.strict = true;
-      return this.#decide(check, options);
+      rejectExtraOptions(arguments, 2);
+      const check = parseCheck(request, SINGLE_DECISION_FIELDS);
+      if (check.config !== undefined) check.strict = true;
+      return this.#decide(check, mergeOptions(request, options, DECISION_FIELDS));
     } catch (error) {
       // This method is not async, because that would allocate a second promise for each check.
       return Promise.reject(error);
@@ -153,24 +165,29 @@ export class Client {
   }
 
   /** Counts 1 to 16 checks atomically, such as those of a user and a company: all of them, or none if any is denied. */
-  async checkAll(options: { checks: readonly RateLimitCheck[] } & DecisionOptions): Promise<RateLimitResult> {
-    return this.#decide({ checks: parseChecks(options, DECISION_FIELDS), atomic: true }, options);
+  async checkAll(request: CheckList & DecisionOptions, options?: DecisionOptions): Promise<RateLimitResult> {
+    rejectExtraOptions(arguments, 2);
+    const checks = parseChecks(request, DECISION_FIELDS);
+    return this.#decide({ checks, atomic: true }, mergeOptions(request, options, DECISION_FIELDS));
   }
 
   /** Like {@link check}, but `cost` is an estimate. Commit the real cost with the result's `reservation`. */
-  async reserve(options: RateLimitCheck & ReserveOptions): Promise<ReservationResult> {
-    const check = parseCheck(options, SINGLE_RESERVE_FIELDS);
-    return await this.#reserve(check, [check], options);
+  async reserve(request: RateLimitCheck & ReserveOptions, options?: ReserveOptions): Promise<ReservationResult> {
+    rejectExtraOptions(arguments, 2);
+    const check = parseCheck(request, SINGLE_RESERVE_FIELDS);
+    return await this.#reserve(check, [check], mergeOptions(request, options, RESERVE_FIELDS));
   }
 
   /** Like {@link checkAll}, but the checks share one reservation. */
-  async reserveAll(options: { checks: readonly RateLimitCheck[] } & ReserveOptions): Promise<ReservationResult> {
-    const checks = parseChecks(options, RESERVE_FIELDS);
-    return await this.#reserve({ checks }, checks, options);
+  async reserveAll(request: CheckList & ReserveOptions, options?: ReserveOptions): Promise<ReservationResult> {
+    rejectExtraOptions(arguments, 2);
+    const checks = parseChecks(request, RESERVE_FIELDS);
+    return await this.#reserve({ checks }, checks, mergeOptions(request, options, RESERVE_FIELDS));
   }
 
   /** Returns a handle for a reservation, such as a queued job's. Use a new handle for each run of the job. */
   reservation(id: string, options: ContextOption = {}): Reservation {
+    rejectExtraOptions(arguments, 2);
     rejectUnknownOptions(options, ["ctx"]);
     validateName("id", id);
     return new Reservation(this.#limiter, id, [], options.ctx);
@@ -180,60 +197,70 @@ export class Client {
    * Counts the whole `cost`, even beyond the limit, so `allowed` is always true. Use it for a cost that is known only
    * afterwards. A cost that is negative or not a number is an invalid argument.
    */
-  async charge(options: RateLimitCheck & TimeOption & KeyOption): Promise<RateLimitResult> {
-    rejectUnknownOptions(options, CHARGE_FIELDS);
+  async charge(request: RateLimitCheck & CorrectionOptions, options?: CorrectionOptions): Promise<RateLimitResult> {
+    rejectExtraOptions(arguments, 2);
+    rejectUnknownOptions(request, CHARGE_FIELDS);
     // A charge is never denied, so an invalid cost is an error.
-    const check = parseCheck({ ...options, cost: undefined }, CHARGE_FIELDS);
-    const { cost, idempotencyKey } = options;
-    const time = options.time === undefined ? undefined : parseTime("time", options.time);
+    const check = parseCheck({ ...request, cost: undefined }, CHARGE_FIELDS);
+    const { time, idempotencyKey } = parseCorrectionOptions(request, options);
     // The cluster would ignore the time, like any unknown field of a request with its own limits.
     if (time !== undefined && check.config) throw new TypeError("a charge with a time must not have limits");
-    const json = JSON.stringify({ ...check, cost: validateCost("cost", cost), time });
+    const json = JSON.stringify({ ...check, cost: validateCost("cost", request.cost), time });
     return parseResult("charge", await this.#limiter.charges.call(json, idempotencyKey));
   }
 
   /**
    * Refunds requests, but never more than were counted. Windows do not change. `amount` is a number for each limit
-   * name, or one number for all limits if that lowers at most one metered limit. Metered limits are refunded only with the scope `billing`.
+   * name, or one number for all limits if that lowers at most one metered limit. A refund that would lower a bill
+   * fails with `scope_missing`, unless the token has the scope `billing`.
    */
-  async refund(options: Subject & { amount: Cost } & TimeOption & KeyOption): Promise<RefundResult> {
-    rejectUnknownOptions(options, ["identifier", "type", "amount", "time", "idempotencyKey"]);
-    const time = options.time === undefined ? undefined : parseTime("time", options.time);
-    const body = { ...parseAccount(options), amount: validateCost("amount", options.amount), time };
-    return expectField("refund", await this.#limiter.route.post("/refund", body, options.idempotencyKey), "refunded");
+  async refund(
+    request: Subject & { amount: Cost } & CorrectionOptions,
+    options?: CorrectionOptions,
+  ): Promise<RefundResult> {
+    rejectExtraOptions(arguments, 2);
+    rejectUnknownOptions(request, ["identifier", "type", "amount", ...CORRECTION_FIELDS]);
+    const { time, idempotencyKey } = parseCorrectionOptions(request, options);
+    const body = { ...parseAccount(request), amount: validateCost("amount", request.amount), time };
+    return expectField("refund", await this.#limiter.route.post("/refund", body, idempotencyKey), "refunded");
   }
 
   /**
    * Resets the unmetered counts, or only those of the limit named `limit`, in this process and in the cluster. With a
    * `type`, an IP address also stands for its `networkOf`. Returns whether the cluster had such a count.
    */
-  async reset(options: Subject & { limit?: string } & KeyOption): Promise<boolean> {
-    rejectUnknownOptions(options, ["identifier", "type", "limit", "idempotencyKey"]);
-    rejectAbsentValues(options, ["identifier", "type", "idempotencyKey"]);
-    const check = { ...buildCheck(options.identifier, options.type), limit: options.limit };
+  async reset(request: Subject & { limit?: string } & KeyOption, options?: KeyOption): Promise<boolean> {
+    rejectExtraOptions(arguments, 2);
+    rejectUnknownOptions(request, ["identifier", "type", "limit", "idempotencyKey"]);
+    rejectAbsentValues(request, ["identifier", "type", "idempotencyKey"]);
+    const keyOption = mergeOptions(request, options, KEY_FIELDS);
+    const check = { ...buildCheck(request.identifier, request.type), limit: request.limit };
     const { fallback, route } = this.#limiter;
-    fallback.counts.reset(check, options.limit);
+    fallback.counts.reset(check, request.limit);
     const network = check.type === undefined ? "unknown" : networkOf(check.identifier);
-    if (network !== "unknown") fallback.counts.reset({ ...check, identifier: network }, options.limit);
-    const response = await route.cluster.send(route.buildPost("/reset", JSON.stringify(check), options));
+    if (network !== "unknown") fallback.counts.reset({ ...check, identifier: network }, request.limit);
+    const response = await route.cluster.send(route.buildPost("/reset", JSON.stringify(check), keyOption));
     expectField("reset", parseReply(response), "success");
     return response.header("x-ratelimit-existed") === "true";
   }
 
   /** Returns one page of metered usage. The token needs the scope `read` or `billing`. */
   async queryUsage(query: UsageQuery = {}): Promise<UsagePage> {
+    rejectExtraOptions(arguments, 1);
     const reply = await this.#limiter.route.read("/usage", parseQuery(query, USAGE_QUERY_FIELDS));
     return expectField("usage query", reply, "periods");
   }
 
   /** Grants credits. Repeating a grant changes nothing. The token needs the scope `billing`. */
   async grant(grant: Account & NewGrant): Promise<Grant> {
+    rejectExtraOptions(arguments, 1);
     const body = parseGrant(grant, ["limit", "expiresTime"]);
     return expectField("grant", await this.#limiter.route.post("/grants", body), "id");
   }
 
   /** Lowers a grant to `amount`, 0 by default. It can be repeated. The token needs the scope `billing`. */
   async revokeGrant(grant: Account & { id: Id; amount?: number }): Promise<Grant> {
+    rejectExtraOptions(arguments, 1);
     const body = parseGrant(grant);
     rejectAbsentValues(body);
     return expectField("revocation", await this.#limiter.route.post("/grants/revoke", body), "id");
@@ -241,12 +268,14 @@ export class Client {
 
   /** Returns one page of the credits of one or all customers. The token needs the scope `read` or `billing`. */
   async listGrants(query: GrantQuery = {}): Promise<Grants> {
+    rejectExtraOptions(arguments, 1);
     const reply = await this.#limiter.route.read("/grants", parseQuery(query, GRANT_QUERY_FIELDS));
     return expectField("grant query", reply, "grants");
   }
 
   /** Returns the terms of an identifier. The token needs the scope `read` or `billing`. */
   async getTerms(account: Account): Promise<Terms> {
+    rejectExtraOptions(arguments, 1);
     rejectUnknownOptions(account, ACCOUNT_FIELDS);
     return expectField("query of terms", await this.#limiter.route.read("/terms", parseAccount(account)), "limits");
   }
@@ -255,14 +284,18 @@ export class Client {
    * Changes terms atomically, and returns all of them. The token needs the scope `billing`, or `admin` for overrides and
    * blocks of a type without a metered limit.
    */
-  async changeTerms(change: Account & TermsChange & KeyOption): Promise<Terms> {
-    const reply = await this.#limiter.route.post("/terms", parseTermsChange(change), change.idempotencyKey);
+  async changeTerms(change: Account & TermsChange & KeyOption, options?: KeyOption): Promise<Terms> {
+    rejectExtraOptions(arguments, 2);
+    const body = parseTermsChange(change);
+    const { idempotencyKey } = mergeOptions(change, options, KEY_FIELDS);
+    const reply = await this.#limiter.route.post("/terms", body, idempotencyKey);
     return expectField("change of terms", reply, "limits");
   }
 
   /** Logs an entry, and returns its id once it is durable. */
   async log(entry: AuditEntry, options: KeyOption = {}): Promise<string> {
-    rejectUnknownOptions(options, ["idempotencyKey"]);
+    rejectExtraOptions(arguments, 2);
+    rejectUnknownOptions(options, KEY_FIELDS);
     validateEntry(entry);
     const reply = await this.#entries.call(serializeEntry(entry), options.idempotencyKey);
     return expectField<{ id: string }>("entry", reply, "id").id;
@@ -276,12 +309,14 @@ export class Client {
    * @throws {TypeError} synchronously, if the entry lacks `type` or `action`, or an option is unknown.
    */
   logInBackground(entry: AuditEntry, options: ContextOption = {}): Promise<AuditResult> {
+    rejectExtraOptions(arguments, 2);
     rejectUnknownOptions(options, ["ctx"]);
     return this.#log.add(entry, options.ctx);
   }
 
   /** Returns one page of the audit entries that match the query. The token needs the scope `read`. */
-  query(query: AuditQuery = {}): Promise<AuditPage> {
+  async query(query: AuditQuery = {}): Promise<AuditPage> {
+    rejectExtraOptions(arguments, 1);
     return readPage(this.#logRoute, "query", query);
   }
 
@@ -290,6 +325,7 @@ export class Client {
    * `foreign_cursor` if the feed cannot continue at the cursor.
    */
   async readFeed(query: FeedQuery = {}): Promise<FeedPage> {
+    rejectExtraOptions(arguments, 1);
     return readPage(this.#logRoute, "feed", query, Number(query.waitMs ?? 0));
   }
 
@@ -297,12 +333,14 @@ export class Client {
    * Streams all matching entries from one snapshot of the log. Numbers keep the form in which they were logged. If the
    * export is interrupted, the stream fails with an error.
    */
-  export(query: ExportQuery = {}): Promise<AuditExport> {
+  async export(query: ExportQuery = {}): Promise<AuditExport> {
+    rejectExtraOptions(arguments, 1);
     return exportEntries(this.#logRoute, query);
   }
 
   /** Replaces the API token. A request that was already sent keeps the old token. */
   setToken(token: string): void {
+    rejectExtraOptions(arguments, 1);
     validateToken(token);
     this.#logRoute.cluster.token = token;
   }
@@ -312,6 +350,7 @@ export class Client {
    * acknowledges nothing for a timeout, the rest is written to the console.
    */
   async flush(): Promise<void> {
+    rejectExtraOptions(arguments, 0);
     await Promise.all([this.#limiter.flush(), this.#log.outbox.flush()]);
   }
 
@@ -320,6 +359,7 @@ export class Client {
    * `run` of a handle from {@link reservation} only stops renewing, and still commits if it succeeds.
    */
   async close(): Promise<void> {
+    rejectExtraOptions(arguments, 0);
     for (const abort of this.#limiter.settlements.runningCallbacks) void abort();
     await this.flush();
   }
@@ -367,11 +407,16 @@ function parseCheck(check: RateLimitCheck, known: readonly string[]): Check {
   return buildCheck(identifier, type, limits, cost);
 }
 
-function parseChecks(options: { checks: readonly RateLimitCheck[] }, fields: readonly string[]): Check[] {
+function parseChecks(options: CheckList, fields: readonly string[]): Check[] {
   rejectUnknownOptions(options, ["checks", ...fields]);
   const { checks } = options;
   if (!Array.isArray(checks) || checks.length === 0 || checks.length > CHECKS_MAX) {
     throw new TypeError(`checks must be an array of 1 to ${CHECKS_MAX} checks`);
   }
   return checks.map((check) => parseCheck(check, CHECK_FIELDS));
+}
+
+function parseCorrectionOptions(request: CorrectionOptions, options: CorrectionOptions | undefined) {
+  const { time, idempotencyKey } = mergeOptions(request, options, CORRECTION_FIELDS);
+  return { time: time === undefined ? undefined : parseTime("time", time), idempotencyKey };
 }

@@ -36,9 +36,8 @@ export class TallykeepError extends Error {
   readonly status: number | undefined;
   /**
    * The stable error code from the last response's problem details (RFC 9457), such as `no_leader` or `overloaded`. The
-   * client itself sets `too_many_calls` if the call never left its queue, `not_tallykeep` if the
-   * endpoint does not speak HTTP or its certificate is not trusted, and `local_reservation` for a commit by the id
-   * `local`.
+   * client itself sets `too_many_calls` if the call never left its queue, and `not_tallykeep` if the endpoint does not
+   * speak HTTP or its certificate is not trusted.
    */
   readonly code: string | undefined;
   /**

@@ -7,6 +7,7 @@ import { buildCheck, type GuideResult, type Limits, omitUnknownFields, type Rate
 import { Fallback } from "./limits/fallback.js";
 import { getRouteLimiter, PendingDecision } from "./limits/limiter.js";
 import type { Id } from "./util/values.js";
+import { rejectExtraOptions } from "./util/validate.js";
 
 /** The fallbacks of namespaces that this package did not create, such as Cloudflare's own. */
 const fallbacks = new WeakMap<object, Fallback>();
@@ -26,6 +27,7 @@ export function checkRateLimit(
   config: Limits,
 ): Promise<GuideResult> {
   return new Promise((settle, reject) => {
+    rejectExtraOptions(arguments, 4);
     const resolve = (result: RateLimitResult) => settle(toGuideResult(result));
     const namespace = requireNamespace(env, "RATE_LIMITER");
     const check = buildCheck(identifier, type ?? "", config === undefined ? config : omitUnknownFields(config));
@@ -57,6 +59,7 @@ function toGuideResult({ allowed, remaining, resetTime, retryAfter, counted }: R
  * @throws {TypeError} synchronously, if `env` lacks `AUDIT_LOGGER`, or the entry lacks `type` or `action`.
  */
 export function logAudit(env: AuditLoggerEnv, entry: AuditEntry, ctx?: WaitUntil): Promise<AuditResult> {
+  rejectExtraOptions(arguments, 3);
   const namespace = requireNamespace(env, "AUDIT_LOGGER");
   return getLog(ObjectNamespace.getRoute(namespace) ?? namespace).add(entry, ctx);
 }

@@ -87,7 +87,7 @@ test("the local fallback denies own limits under a metered policy, except for th
   assert.equal((await checkRateLimit(durableObjects({ client }), "a", "api", LIMIT)).allowed, true);
 });
 
-test("only a plain check with a type and its own limits is strict", async (t) => {
+test("only a plain check with its own limits is strict", async (t) => {
   const { client, node } = await setUp(t);
   const check = { identifier: "a", type: "api", limits: LIMIT };
   await client.check(check);
@@ -98,7 +98,7 @@ test("only a plain check with a type and its own limits is strict", async (t) =>
   await checkRateLimit(durableObjects({ client }), "a", "api", LIMIT);
   assert.deepEqual(
     node.requests.map(({ body }) => body.includes('"strict":true')),
-    [true, false, false, false, false, false],
+    [true, true, false, false, false, false],
   );
 });
 

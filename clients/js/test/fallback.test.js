@@ -245,7 +245,7 @@ test("settling a reservation made during an outage corrects the local count exac
     assert.deepEqual([(await reserve()).reservation, await getRemaining()], [undefined, 70]);
     await reservation.extend(1_000);
     for (const _ of [1, 2]) await reservation.commit({ tokens: 10 });
-    await client.reservation(reservation.id).release();
+    await reservation.release();
     assert.equal(await getRemaining(), 90);
     await (await reserve()).reservation.release();
     assert.equal(await getRemaining(), 90);
@@ -403,7 +403,8 @@ test("the client decides a reservation locally if a retried request finds that i
   });
   const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const { counted, reservation } = await client.reserve({ identifier: "a", type: "api", limits: LIMIT });
-  assert.deepEqual([counted, reservation.id], [false, "local"]);
+  assert.equal(counted, false);
+  assert.throws(() => reservation.id, { name: "TallykeepError", retryable: true, status: undefined });
   // A call with an explicit idempotency key may repeat an earlier call, whose reservation was already used. The client
   // must throw instead of granting a second reservation.
   const repeated = client.reserve({ identifier: "a", type: "api", limits: LIMIT, idempotencyKey: "mine" });

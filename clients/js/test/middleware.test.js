@@ -257,6 +257,20 @@ for (const [name, start] of Object.entries(servers)) {
     }
   });
 
+  test(`${name}: two limits of one type both hold, and the standard headers list the stricter one`, async (t) => {
+    const hourly = createOptions(new Client({ url: cluster.url }), "api", 2, 3_600_000);
+    const get = await start(t, hourly, { ...hourly, limits: { requests: 100, windowMs: 60_000 } });
+    for (const [status, remaining] of [
+      [200, 1],
+      [200, 0],
+      [429, 0],
+    ]) {
+      const response = summarize(await get());
+      assert.deepEqual([response.status, response["ratelimit-policy"]], [status, '"api";q=2;w=3600']);
+      assert.match(response.ratelimit, new RegExp(`^"api";a=${remaining};w=3\\d{3}$`));
+    }
+  });
+
   test(`${name}: a middleware with no quota to report removes an earlier one's rate limit headers`, async (t) => {
     captureErrors(t);
     const client = new Client({ url: cluster.url });

@@ -1,7 +1,15 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { Client, durableObjects, rateLimitBinding } from "tallykeep-client";
+import { checkRateLimit, Client, durableObjects, logAudit, networkOf } from "tallykeep-client";
+import { rateLimitBinding, rateLimitHeaders } from "tallykeep-client";
+import * as express from "tallykeep-client/express";
+import { tallykeepStore } from "tallykeep-client/fastify";
+import * as hono from "tallykeep-client/hono";
+import { TallykeepStorage } from "tallykeep-client/nestjs";
+
+import { captureErrors } from "./support/console.js";
+import { ALLOWED, deadEndpoint, json, startFakeNode } from "./support/fake.js";
 
 const VALID = { endpoints: ["http://127.0.0.1:7001"] };
 
@@ -83,4 +91,93 @@ test("an invalid option throws a TypeError that names the option", () => {
       message: /namespaceId, and simple/,
     });
   }
+});
+
+const ACCOUNT = { identifier: "a", type: "api" };
+const ENTRY = { type: "order", action: "paid" };
+/** The first argument of each call that takes an idempotency key. */
+const KEYED = {
+  check: ACCOUNT,
+  checkAll: { checks: [ACCOUNT] },
+  reserve: ACCOUNT,
+  reserveAll: { checks: [ACCOUNT] },
+  charge: ACCOUNT,
+  refund: { ...ACCOUNT, amount: 1 },
+  reset: ACCOUNT,
+  changeTerms: { ...ACCOUNT, plan: "pro" },
+  log: ENTRY,
+};
+
+test("each call takes its key in the second argument, with the same request as for a key in the first", async (t) => {
+  const result = { status: 200, ...ALLOWED, reservation: "r", id: "e", refunded: 1, success: true, limits: [] };
+  const { endpoint, requests } = await startFakeNode(t, (_, response) => {
+    json(response, 200, { ...result, results: [result] });
+  });
+  const client = new Client({ endpoints: [endpoint] });
+  const key = { idempotencyKey: "order-17" };
+  for (const [name, first] of Object.entries(KEYED)) {
+    await client[name](first, key);
+    assert.equal(requests.at(-1).headers["idempotency-key"], '"order-17"', name);
+    if (name === "log") continue;
+    await client[name]({ ...first, ...key }, { idempotencyKey: undefined });
+    assert.deepEqual(requests.at(-1), requests.at(-2), name);
+    await assert.rejects(client[name]({ ...first, ...key }, key), /idempotencyKey must not be in both/, name);
+    await assert.rejects(client[name](first, "order-17"), /the options must be an object/, name);
+  }
+  await client.reserve({ ...ACCOUNT, onExpiry: "charge" }, { ttlMs: 7 });
+  assert.match(requests.at(-1).body, /"ttlMs":7,"onExpiry":"charge"/);
+  await client.refund(KEYED.refund, { time: new Date(1.8e12) });
+  assert.match(requests.at(-1).body, /"time":1800000000000/);
+});
+
+test("no call ignores an object of options", async (t) => {
+  captureErrors(t);
+  const client = new Client({ endpoints: [await deadEndpoint()], fallback: "allow" });
+  const limits = { requests: 1, windowMs: 1 };
+  const { reservation } = await client.reserve({ ...ACCOUNT, limits });
+  const env = durableObjects({ client });
+  const store = { client, type: "api" };
+  const bindingOptions = { namespaceId: "a", simple: { limit: 1, period: 1 } };
+  const grant = { ...ACCOUNT, id: "g", amount: 1 };
+  const construct =
+    (Class) =>
+    (...args) =>
+      new Class(...args);
+  const bindMethods = (object, argumentsByName) => {
+    const names = Object.entries(Object.getOwnPropertyDescriptors(Object.getPrototypeOf(object)))
+      .filter(([name, { value }]) => name !== "constructor" && value)
+      .map(([name]) => name);
+    return names.map((name) => [object[name].bind(object), ...argumentsByName[name]]);
+  };
+  const calls = [
+    ...bindMethods(client, {
+      ...Object.fromEntries(Object.entries(KEYED).map(([name, first]) => [name, [first]])),
+      ...{ reservation: ["r"], logInBackground: [ENTRY], setToken: ["t"], flush: [], close: [] },
+      ...{ grant: [grant], revokeGrant: [grant], getTerms: [ACCOUNT] },
+      ...{ queryUsage: [{}], listGrants: [{}], query: [{}], readFeed: [{}], export: [{}] },
+    }),
+    ...bindMethods(reservation, { record: [1], run: [() => {}], commit: [1], release: [], extend: [1] }),
+    [construct(Client), VALID],
+    [durableObjects, VALID],
+    [checkRateLimit, env, "a", "api", limits],
+    [(...args) => env.RATE_LIMITER.getByName("a").count(...args), limits],
+    [networkOf, "::1"],
+    [rateLimitHeaders, ALLOWED],
+    [rateLimitHeaders, ALLOWED, limits],
+    [rateLimitBinding, client, bindingOptions],
+    [rateLimitBinding(client, bindingOptions).limit, { key: "a" }],
+    [express.rateLimit, store],
+    [hono.rateLimit, { ...store, identifier: () => "a" }],
+    [construct(express.TallykeepStore), store],
+    [construct(TallykeepStorage), store],
+    [tallykeepStore, store],
+    [logAudit, env, ENTRY, undefined],
+  ];
+  for (const [call, ...args] of calls) {
+    for (const extra of [[{ typo: 1 }], [undefined, { typo: 1 }]]) {
+      const expected = { name: "TypeError", message: /typo|pass options as the third/ };
+      await assert.rejects(async () => call(...args, ...extra), expected, call.name);
+    }
+  }
+  await client.close("SIGTERM");
 });

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import test from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Client } from "tallykeep-client";
+import { Client, durableObjects } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
 import { captureErrors } from "./support/console.js";
@@ -29,13 +29,14 @@ function captureDoubtfulCosts(t) {
 }
 
 for (const [code, logged, charged] of [
-  ["unknown_outcome", [1, 2, 4, 8, 16], 32],
+  ["unknown_outcome", [4, 16], 43],
   ["no_leader", [], 63],
 ]) {
   test(`usage in an outage is charged later, or only logged if the cluster may have counted it: ${code}`, async (t) => {
     const listDoubtful = captureDoubtfulCosts(t);
     const charges = [];
     const node = await startFakeNode(t, ({ url }, response, body) => {
+      if (url.includes("/cancel")) return json(response, 200, { results: Array(2).fill({ status: 200, found: true }) });
       if (/^\/(check|reserve)\/batch/.test(url)) return fail(response, code);
       const sent = JSON.parse(body).charges ?? [];
       charges.push(...sent);
@@ -93,3 +94,18 @@ for (const count of [1, 3]) {
     await burst(() => client.refund({ identifier: "a", type: "api", amount: 1 }));
   });
 }
+
+test("only one call of a stub times out after idle connections are silently dropped", async (t) => {
+  captureErrors(t);
+  let dropped = [];
+  const { endpoint, sockets } = await startFakeNode(t, async ({ socket }, response) => {
+    await sleep(20);
+    if (!dropped.includes(socket)) response.writeHead(204).end();
+  });
+  const stub = durableObjects({ endpoints: [endpoint], timeoutMs: 2_000 }).RATE_LIMITER.getByName("a");
+  const send = () => stub.fetch("https://limiter/check", { method: "POST", body: "{}" });
+  await Promise.all(Array.from({ length: 8 }, send));
+  dropped = [...sockets];
+  await assert.rejects(send(), /timeout/);
+  for (const { status } of await Promise.all(Array.from({ length: 8 }, send))) assert.equal(status, 204);
+});

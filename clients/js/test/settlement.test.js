@@ -194,16 +194,6 @@ test("run commits again without a cost if the node does not name the rejected li
   );
 });
 
-test("a reservation that the fallback made can be neither committed nor run by its id", async (t) => {
-  const { client, batches } = await setUp(t);
-  const reservation = client.reservation("local");
-  await assert.rejects(reservation.commit(7), { code: "local_reservation", retryable: false });
-  await assert.rejects(reservation.run(assert.fail), { reason: "unknown", retryable: false });
-  await reservation.extend(1_000);
-  await reservation.release();
-  assert.deepEqual(batches, []);
-});
-
 test("a commit that does not fit into the resend queue is logged, and the log says whether it may be billed", async (t) => {
   const listReports = captureReports(t);
   // Filling the queue with real commits would take seconds.

@@ -21,6 +21,7 @@ test("an endpoint that does not speak HTTP or TLS is a configuration error, not 
 });
 
 test("the Node.js transport does not offer HTTP/2", async (t) => {
+  captureErrors(t);
   const offered = new Set();
   // The handshake fails after the offer, because the server selects no protocol.
   const server = createServer({ ALPNCallback: ({ protocols }) => void offered.add(protocols.join()) });
@@ -28,6 +29,7 @@ test("the Node.js transport does not offer HTTP/2", async (t) => {
   t.after(() => server.close());
   const env = durableObjects({ endpoints: [`https://127.0.0.1:${server.address().port}`], timeoutMs: 60_000 });
   await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), { code: "not_tallykeep" });
+  await assert.rejects(env.RATE_LIMITER.getByName("a").fetch("https://limiter/check"), { code: "not_tallykeep" });
   assert.deepEqual([...offered], ["http/1.1"]);
 });
 
@@ -55,6 +57,10 @@ async function assertNotTallykeep(t, endpoint, reason) {
   for (const env of [...envs, ...envs]) {
     const expected = { name: "TallykeepError", message: reason, code: "not_tallykeep", retryable: false };
     await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), expected);
+    await assert.rejects(env.RATE_LIMITER.getByName("a").fetch("https://limiter/check"), expected);
   }
-  assert.deepEqual(lines(), []);
+  assert.deepEqual(
+    lines().filter((line) => !line.includes("a call to an object failed")),
+    [],
+  );
 }

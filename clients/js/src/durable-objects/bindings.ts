@@ -1,7 +1,7 @@
 /** Creates the bindings of a cluster for `env`. */
 
 import { Client, getLimiter } from "../client.js";
-import { rejectUnknownFields, rejectUnknownOptions, validateName } from "../util/validate.js";
+import { rejectExtraOptions, rejectUnknownFields, rejectUnknownOptions, validateName } from "../util/validate.js";
 import { LimiterStub } from "./limiter-stub.js";
 import { type DurableObjectNamespace, ObjectNamespace, type StubClass } from "./namespace.js";
 import { CLIENT_KEYS, type ClientOptions } from "../options.js";
@@ -55,6 +55,7 @@ export function durableObjects<Own extends Bindings>(
 ): { [Name in keyof Own]: DurableObjectNamespace<StubOf<Own[Name]>> };
 export function durableObjects(options?: DurableObjectsOptions): GuideBindings;
 export function durableObjects(options: DurableObjectsOptions & { bindings?: Bindings } = {}): object {
+  rejectExtraOptions(arguments, 1);
   if (typeof options !== "object") throw new TypeError('durableObjects takes an object: { url: "tallykeep://…" }');
   const { bindings, ...rest } = options;
   rejectUnknownOptions(options, [...("client" in rest ? [] : CLIENT_KEYS), "client", "bindings"]);

@@ -11,7 +11,7 @@ import {
   parseResult,
 } from "../limits/check.js";
 import { parseReply } from "../error.js";
-import { rejectUnknownOptions } from "../util/validate.js";
+import { rejectExtraOptions, rejectUnknownOptions } from "../util/validate.js";
 import type { Id } from "../util/values.js";
 import { setClassName } from "./id.js";
 import { ObjectStub } from "./stub.js";
@@ -48,6 +48,7 @@ export class LimiterStub extends ObjectStub {
   async count(limits: Limits, options: CountOptions = {}): Promise<RateLimitResult> {
     let check: Check;
     try {
+      rejectExtraOptions(arguments, 2);
       rejectUnknownOptions(options, ["key", "cost"]);
       // The request addresses the object directly, so it has no type, and no policy can replace missing limits.
       check = buildCheck(options.key, undefined, validateConfig(limits) as Limits, options.cost);

@@ -5,6 +5,7 @@ import type { NextFunction, Request, Response } from "express";
 import { getLimiter } from "../client.js";
 import { type Identifier, type LimitOptions, collectHeaders, createChecker } from "./middleware.js";
 import { networkOf } from "../limits/network.js";
+import { rejectExtraOptions } from "../util/validate.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
 
@@ -27,6 +28,7 @@ export interface ExpressRateLimitOptions<Req extends Request = Request> extends 
 export function rateLimit<Req extends Request = Request>(
   options: ExpressRateLimitOptions<Req>,
 ): (request: Req, response: Response, next: NextFunction) => Promise<void> {
+  rejectExtraOptions(arguments, 1);
   const { client, identifier = (request: Req) => networkOf(request.ip) } = options;
   const check = createChecker(options, identifier);
   getLimiter(client);

@@ -2,6 +2,7 @@
 
 import { normalizeName } from "../util/name.js";
 import { HitCounter, type Hits, type StoreOptions } from "./store.js";
+import { rejectExtraOptions } from "../util/validate.js";
 
 export type { StoreOptions };
 
@@ -30,6 +31,7 @@ export interface FastifyStore {
  * @throws {TypeError} if an option is invalid.
  */
 export function tallykeepStore(options: StoreOptions): new (settings: object) => FastifyStore {
+  rejectExtraOptions(arguments, 1);
   new HitCounter(options);
   return class TallykeepStore implements FastifyStore {
     readonly #hits = new HitCounter(options);

@@ -6,6 +6,7 @@ import { type Client, getLimiter } from "../client.js";
 import type { WaitUntil } from "../env.js";
 import { IS_WORKERS } from "../util/platform.js";
 import { type Identifier, type LimitOptions, collectHeaders, createChecker } from "./middleware.js";
+import { rejectExtraOptions } from "../util/validate.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
 
@@ -33,6 +34,7 @@ export interface HonoRateLimitOptions<E extends Env = any> extends Omit<LimitOpt
  */
 // biome-ignore lint/suspicious/noExplicitAny: Hono's own default
 export function rateLimit<E extends Env = any>(options: HonoRateLimitOptions<E>): MiddlewareHandler<E> {
+  rejectExtraOptions(arguments, 1);
   const { client, identifier } = options;
   const check = createChecker(options, identifier);
   if (typeof client !== "function") getLimiter(client);

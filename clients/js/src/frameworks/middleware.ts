@@ -15,7 +15,7 @@ type Awaitable<Value> = Value | Promise<Value>;
 export interface LimitOptions<Request> {
   /** The client that counts the requests. Its `fallback` option applies during an outage. */
   client: Client;
-  /** A name that you choose. Limits with the same `type` share one counter. */
+  /** A name that you choose. Limits with the same `type`, name and window share one counter. */
   type: string;
   /**
    * The limit, an array of limits, or a function that returns them for a request. If omitted, the cluster applies its
@@ -62,6 +62,8 @@ const DENIALS = new Map<string | undefined, Denial>([
   ["outage", { status: 429, message: "Rate limiter outage, try again shortly" }],
 ]);
 const RATE_LIMITED: Denial = { status: 429, message: "Rate limit exceeded" };
+/** Matches an item of a standard header, and captures its name. */
+const HEADER_ITEM = /("(?:[^"\\]|\\.)*")[^,]*/g;
 const OPTION_NAMES = ["client", "type", "limits", "cost", "identifier", "skip", "message", "standardHeaders"];
 
 /** The decisions of all middleware that a request has passed through, because they share one response. */
@@ -142,8 +144,10 @@ export function collectHeaders(request: object): Record<string, string> {
   if (!result.counted || (!result.allowed && headers.RateLimit === undefined)) return headers;
   const merged = { ...headers };
   for (const name of ["RateLimit-Policy", "RateLimit"]) {
-    const items = verdicts.flatMap((verdict) => verdict.headers[name] ?? []);
-    if (items.length > 0) merged[name] = items.join(", ");
+    const items = [...verdicts, { headers }].flatMap((one) => [...(one.headers[name] ?? "").matchAll(HEADER_ITEM)]);
+    // The draft forbids two items with one name. The last one remains, which is that of the strictest decision.
+    const byName = new Map(items.map(([item, itemName]) => [itemName, item]));
+    if (byName.size > 0) merged[name] = [...byName.values()].join(", ");
   }
   return merged;
 }

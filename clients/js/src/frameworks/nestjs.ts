@@ -1,6 +1,7 @@
 /** A storage for @nestjs/throttler: `import { TallykeepStorage } from "tallykeep-client/nestjs"`. */
 
 import { validateStoreOptions, checkKey, clampWindow, isUncounted, type StoreOptions } from "./store.js";
+import { rejectExtraOptions } from "../util/validate.js";
 
 export type { StoreOptions };
 
@@ -21,6 +22,7 @@ export class TallykeepStorage {
 
   /** @throws {TypeError} if an option is invalid. */
   constructor(options: StoreOptions) {
+    rejectExtraOptions(arguments, 1);
     validateStoreOptions(options);
     this.#options = options;
   }

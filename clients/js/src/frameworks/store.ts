@@ -7,7 +7,7 @@ import { type Client, getLimiter } from "../client.js";
 import { buildCheck, type Cost, type Limits, type RateLimitResult, WINDOW_MS_MAX } from "../limits/check.js";
 import { isUndecided, throwWithoutStatus } from "../error.js";
 import { RETRY_MS_MAX } from "../limits/fallback.js";
-import { rejectUnknownOptions, validateName } from "../util/validate.js";
+import { rejectExtraOptions, rejectUnknownOptions, validateName } from "../util/validate.js";
 
 /** The options shared by all stores. */
 export interface StoreOptions {
@@ -122,6 +122,7 @@ export class TallykeepStore {
 
   /** @throws {TypeError} if an option is invalid. */
   constructor(options: StoreOptions) {
+    rejectExtraOptions(arguments, 1);
     this.#hits = new HitCounter(options);
     this.prefix = `${options.type}:`;
   }

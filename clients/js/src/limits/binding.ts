@@ -1,7 +1,7 @@
 /** Implements Cloudflare's rate limiting binding, `env.X.limit({ key })`, on top of a client. */
 
 import { type Client, getLimiter } from "../client.js";
-import { rejectUnknownFields, rejectUnknownOptions, validateName } from "../util/validate.js";
+import { rejectExtraOptions, rejectUnknownFields, rejectUnknownOptions, validateName } from "../util/validate.js";
 import type { Id } from "../util/values.js";
 import { validateConfig } from "./check.js";
 
@@ -46,6 +46,7 @@ export interface RateLimitBindingOptions {
  * @throws {TypeError} if `client` or an option is invalid.
  */
 export function rateLimitBinding(client: Client, options: RateLimitBindingOptions): RateLimit {
+  rejectExtraOptions(arguments, 2);
   getLimiter(client);
   rejectUnknownOptions(options, ["namespaceId", "simple"]);
   const { namespaceId, simple } = options;
@@ -59,6 +60,7 @@ export function rateLimitBinding(client: Client, options: RateLimitBindingOption
   }
   return {
     async limit(request) {
+      rejectExtraOptions(arguments, 1);
       rejectUnknownOptions(request, ["key", "delta"]);
       const { key, delta } = request;
       if (delta !== undefined && delta !== 1) throw new TypeError("delta can only be 1");

@@ -147,7 +147,7 @@ export interface Check {
   readonly config: Limit | Limit[] | undefined;
   /** Null if no limit can allow the cost. The check is then denied without being sent. */
   readonly cost: Cost | undefined | null;
-  /** Makes the cluster reject a plain check with `config` under a metered policy, even if the guide could send it. */
+  /** Turns off the guide's exceptions: `config` is rejected under a metered policy, and each window has its own count. */
   strict?: true;
 }
 

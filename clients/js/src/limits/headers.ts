@@ -1,7 +1,7 @@
 /** Rate limit response headers: those of the guide, and those of the IETF draft. */
 
 import type { GuideResult, LimitResult, Limits, RateLimitConfig, RateLimitResult } from "./check.js";
-import { rejectUnknownOptions, validateChoice } from "../util/validate.js";
+import { rejectExtraOptions, rejectUnknownOptions, validateChoice } from "../util/validate.js";
 
 /** A revision of draft-ietf-httpapi-ratelimit-headers. Its parameters were renamed more than once. */
 export type StandardHeaders = "draft-12";
@@ -30,7 +30,11 @@ export function rateLimitHeaders(
   config?: Limits,
   options?: RateLimitHeadersOptions,
 ): Record<string, string> {
+  rejectExtraOptions(arguments, 3);
   if (options !== undefined) rejectUnknownOptions(options, ["standardHeaders", "type"]);
+  if (config !== undefined && [config].flat().some((limit) => !("requests" in limit))) {
+    throw new TypeError("the second argument must be the check's limits, or undefined: pass options as the third");
+  }
   const { remaining, resetTime, retryAfter, counted } = result;
   const limits = selectEnforced(result.limits);
   const wait = retryAfter === undefined ? {} : { "Retry-After": String(retryAfter) };

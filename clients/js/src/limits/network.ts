@@ -1,6 +1,6 @@
 /** Identifiers for limits by IP address. An IPv6 client owns a whole network, and can use a new address per request. */
 
-import { rejectUnknownOptions, validateInteger } from "../util/validate.js";
+import { rejectExtraOptions, rejectUnknownOptions, validateInteger } from "../util/validate.js";
 
 /**
  * Returns the identifier by which to limit a client's IP address. For IPv4, including IPv4-mapped addresses such as
@@ -14,6 +14,7 @@ export function networkOf(
   address: string | null | undefined,
   options: { prefixLength?: number | undefined } = {},
 ): string {
+  rejectExtraOptions(arguments, 2);
   rejectUnknownOptions(options, ["prefixLength"]);
   const { prefixLength = 64 } = options;
   validateInteger("prefixLength", prefixLength, 1, 64);

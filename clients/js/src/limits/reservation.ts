@@ -2,24 +2,27 @@
 
 import { type Check, type Cost, type RateLimitResult, validateCost } from "./check.js";
 import type { WaitUntil } from "../env.js";
-import { ReservationError, TallykeepError } from "../error.js";
+import { TallykeepError } from "../error.js";
 import { IS_WORKERS } from "../util/platform.js";
-import { validateInteger } from "../util/validate.js";
+import { rejectExtraOptions, validateInteger } from "../util/validate.js";
 import { confirm, extend, renewOrReadmit } from "./confirmation.js";
 import type { Limiter } from "./limiter.js";
 import type { LocalHold } from "./local-counts.js";
 import { type Lifetime, Renewal } from "./renewal.js";
 import type { SettleItem, Settlement } from "./settlements.js";
-import { abandonSettlement, isCostRejected, logUnbilledCost, removeRejectedCost } from "./settlements.js";
+import {
+  abandonSettlement,
+  describeReservation,
+  isCostRejected,
+  logUnbilledCost,
+  removeRejectedCost,
+} from "./settlements.js";
 
 /** The result of a call that reserves. It has a `reservation` if the request is allowed. */
 export type ReservationResult = RateLimitResult &
   ({ allowed: true; reservation: Reservation } | { allowed: false; reservation?: undefined });
 
 export const TTL_MS_MAX = 24 * 60 * 60 * 1000;
-/** The id of every reservation that the fallback allowed. These reservations do not exist in the cluster. */
-const LOCAL_ID = "local";
-const UNBILLABLE = "the fallback allowed this reservation, so it cannot be billed by its id; use charge instead";
 
 type CallbackOutcome = "succeeded" | "failed";
 
@@ -32,8 +35,8 @@ type CallbackOutcome = "succeeded" | "failed";
  * client resends it in the background until it is closed. A Worker needs `ctx` for all this, and resends for 25 s.
  */
 export class Reservation {
-  /** The id for `client.reservation`. It is `local` if the fallback allowed the request: use only this object then. */
-  readonly id: string;
+  /** Undefined if the fallback allowed the request. */
+  readonly #id: string | undefined;
   readonly #limiter: Limiter;
   readonly #checks: readonly Check[];
   readonly #ctx: WaitUntil | undefined;
@@ -59,7 +62,7 @@ export class Reservation {
     lifetime?: Lifetime,
     onSettled?: () => void,
   ) {
-    this.id = typeof held === "string" ? held : LOCAL_ID;
+    this.#id = typeof held === "string" ? held : undefined;
     this.#localHold = typeof held === "string" ? undefined : held;
     this.#limiter = limiter;
     this.#checks = checks;
@@ -69,17 +72,28 @@ export class Reservation {
   }
 
   /**
+   * The id for `client.reservation`.
+   * @throws {TallykeepError} if the fallback allowed the request, because no other process could then bill it.
+   */
+  get id(): string {
+    if (this.#id !== undefined) return this.#id;
+    const message = "the reservation has no id, because the cluster made no decision, and only the fallback allowed it";
+    throw new TallykeepError(message, { retryable: true });
+  }
+
+  /**
    * Notes the total cost so far, without I/O. It replaces an earlier total, except that objects are merged by name.
    * After the commit or release, a cost can no longer be billed, and the first such call logs that.
    * @throws {TypeError} if `cost` is invalid.
    */
   record(cost: Cost): void {
+    rejectExtraOptions(arguments, 1);
     this.#discardCostOfFailedRun();
     this.#recorded = mergeCosts(this.#recorded, validateCost("cost", cost ?? NaN));
     if (!this.#isSettled || this.#hasLoggedLateCost) return;
     this.#hasLoggedLateCost = true;
     console.error(
-      `tallykeep: did not bill the cost ${JSON.stringify(cost)}, or any later one, because the reservation ${this.id} ` +
+      `tallykeep: did not bill the cost ${JSON.stringify(cost)}, or any later one, because ${describeReservation(this.#id)} ` +
         "had already ended. To return a stream, call run inside that stream (docs/guide/model-tokens.md).",
     );
   }
@@ -102,6 +116,7 @@ export class Reservation {
    * @throws what `work` throws. A commit that cannot be billed is written to the console.
    */
   async run<Value>(work: (reservation: Reservation) => Value | PromiseLike<Value>): Promise<Value> {
+    rejectExtraOptions(arguments, 1);
     const { runningCallbacks } = this.#limiter.settlements;
     if (this.#isFromId) await this.#beginJobRun();
     // A job may still succeed after `close`, and no later run would then bill it.
@@ -133,10 +148,10 @@ export class Reservation {
    * @throws {TypeError} if `cost` is invalid.
    * @throws {TallykeepError} during an outage, or if the cluster rejects the commit: 409 `reservation_settled` after a
    * release or a commit with a different cost, 404 `unknown_reservation`, or 400 `unknown_limit` if `cost` names a limit
-   * that it cannot bill. A number other than 0 gets a 400 if metered limits were reserved with different costs. A
-   * handle that was made from the id `local` cannot bill, and throws `local_reservation`.
+   * that it cannot bill. A number other than 0 gets a 400 if metered limits were reserved with different costs.
    */
   async commit(cost?: Cost): Promise<void> {
+    rejectExtraOptions(arguments, 1);
     await this.#settle("commit", mergeCosts(this.#recorded, validateCost("cost", cost)));
   }
 
@@ -144,8 +159,9 @@ export class Reservation {
    * Refunds everything that was reserved.
    * @throws {TallykeepError} in the same cases as {@link commit}.
    */
-  release(): Promise<void> {
-    return this.#settle("release", undefined);
+  async release(): Promise<void> {
+    rejectExtraOptions(arguments, 0);
+    await this.#settle("release", undefined);
   }
 
   /**
@@ -154,8 +170,9 @@ export class Reservation {
    * @throws {TallykeepError} in the same cases as {@link commit}.
    */
   async extend(ttlMs: number): Promise<void> {
+    rejectExtraOptions(arguments, 1);
     validateInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
-    if (this.id === LOCAL_ID) return;
+    if (this.#localHold) return;
     this.#lifetime = await extend(this.#limiter.route, this.id, { ttlMs });
     this.#renewal?.schedule(this.#lifetime);
   }
@@ -165,7 +182,6 @@ export class Reservation {
   }
 
   async #beginJobRun(): Promise<void> {
-    if (this.id === LOCAL_ID) throw new ReservationError(this.id, "unknown", UNBILLABLE);
     this.#lifetime = await confirm(this.#limiter.route, this.#limiter.fallback, this.id);
     this.#discardCostOfFailedRun();
     this.#isInJobRun = true;
@@ -206,7 +222,7 @@ export class Reservation {
 
   /** @param outcome Set only at the end of a `run` callback. */
   async #settle(action: SettleItem["action"], cost: Cost | undefined, outcome?: CallbackOutcome): Promise<void> {
-    const item: SettleItem = { reservation: this.id, action, cost };
+    const item: SettleItem = { reservation: this.#id, action, cost };
     if (outcome === "failed") item.failed = true;
     const endsCallback = outcome !== undefined;
     const endsJobRun = action === "commit" && (endsCallback ? this.#isFromId : this.#isInJobRun);
@@ -214,12 +230,12 @@ export class Reservation {
     const isFirst = !this.#isSettled;
     this.#isSettled = true;
     try {
-      if (this.id === LOCAL_ID) this.#settleLocally(settlement, isFirst);
+      if (this.#localHold) this.#settleLocally(settlement, isFirst);
       else await this.#limiter.settlements.send({ ...settlement, onSettled: this.#onSettled }, isFirst, this.#ctx);
     } catch (error) {
-      if (this.id === LOCAL_ID && endsCallback) abandonSettlement(settlement, error);
+      if (this.#localHold && endsCallback) abandonSettlement(settlement, error);
       // The end of the callback must still free the reservation, or report that it cannot.
-      if (isFirst && (this.id === LOCAL_ID || isCostRejected(error))) this.#isSettled = false;
+      if (isFirst && (this.#localHold || isCostRejected(error))) this.#isSettled = false;
       throw error;
     } finally {
       if (this.#isSettled) this.#stopRenewal();
@@ -228,12 +244,9 @@ export class Reservation {
 
   #settleLocally(settlement: Settlement, isFirst: boolean): void {
     const { action, cost, failed } = settlement.item;
-    if (this.#localHold === undefined && action === "commit") {
-      throw new TallykeepError(UNBILLABLE, { code: "local_reservation", retryable: false });
-    }
     if (!isFirst) return;
     try {
-      const omission = this.#localHold?.settle(action === "release" ? 0 : cost, Date.now(), failed);
+      const omission = this.#localHold!.settle(action === "release" ? 0 : cost, Date.now(), failed);
       // The rest is billed, and no caller receives this error.
       const outcome = { ...settlement, isUnawaited: true };
       removeRejectedCost(outcome, omission);

@@ -17,8 +17,13 @@ const PENDING_MAX = 100_000;
 /** The codes with which the cluster rejects the settlement of a reservation that has ended, perhaps with a bill. */
 const ENDED_CODES = ["unknown_reservation", "reservation_settled"];
 
-/** An item of `POST /settle/batch`. */
-export type SettleItem = { reservation: string; action: "commit" | "release"; cost?: Cost | undefined; failed?: true };
+/** An item of `POST /settle/batch`. A reservation of the fallback has no id, and is never sent. */
+export type SettleItem = {
+  reservation: string | undefined;
+  action: "commit" | "release";
+  cost?: Cost | undefined;
+  failed?: true;
+};
 
 /** A commit or a release, and what is reported with it if it cannot be delivered. */
 export interface Settlement {
@@ -100,7 +105,7 @@ export class Settlements {
         return this.#deliver(settlement);
       }
       const mayBeSuperseded = settlement.endsJobRun && hasCode(error, "reservation_settled");
-      if (!mayBeSuperseded || (await readSettledState(this.route, settlement.item.reservation)) !== "committed")
+      if (!mayBeSuperseded || (await readSettledState(this.route, settlement.item.reservation!)) !== "committed")
         throw error;
     }
     this.outbox.acknowledgedMs = performance.now();
@@ -173,7 +178,7 @@ export function logUnbilledCost({ item, checks, unbilled }: Settlement): void {
   const billed = item.cost === undefined ? byDefault : `${JSON.stringify(item.cost)} (for other limits, ${byDefault})`;
   const reserved = checks.length === 0 ? "" : ` Reserved: ${JSON.stringify(summarizeChecks(checks))}.`;
   console.error(
-    `tallykeep: could not bill the recorded cost of the reservation ${item.reservation}. Billed: ${billed}. ` +
+    `tallykeep: could not bill the recorded cost of ${describeReservation(item.reservation)}. Billed: ${billed}. ` +
       `Not billed: ${JSON.stringify(unbilled.cost)}.${reserved} Reason: ${unbilled.reason}`,
   );
 }
@@ -190,6 +195,10 @@ export function abandonSettlement({ item, checks, mayBeSettled, unbilled }: Sett
     `tallykeep: gave up a ${item.action}${doubt}: ${JSON.stringify({ ...item, reserved, unbilled, reason })}`,
   );
   console.log(JSON.stringify(item));
+}
+
+export function describeReservation(id: string | undefined): string {
+  return id === undefined ? "a reservation of the fallback" : `the reservation ${id}`;
 }
 
 function summarizeChecks(checks: readonly Check[]): object[] {

@@ -69,7 +69,7 @@ export class Cluster {
   constructor(settings: Settings) {
     this.settings = settings;
     this.token = settings.token;
-    this.#fetch = settings.fetch ?? (settings.ca === undefined ? undefined : createFetch(settings.ca));
+    this.#fetch = settings.fetch ?? createFetch(settings.ca);
     this.#configured = settings.endpoints.map((endpoint) => this.#createNode(endpoint, true));
     this.#nodes = this.#configured;
   }

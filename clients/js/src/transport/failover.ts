@@ -17,7 +17,8 @@ const SLOW_HEDGE_MS = 2_000;
 /** The most that a distant cluster adds to {@link HEDGE_MS}. A hedged attempt that loses also loses its connection. */
 const DISTANCE_MS_MAX = 800;
 /** Paths to which a healthy node responds immediately. Queries and exports may take longer. */
-const FAST_PATHS = /\/(check|charge|refund|reset|log|reserve|settle|commit|release|extend|confirm)(\/batch)?(\?|$)/;
+const FAST_PATHS =
+  /\/(check|charge|refund|reset|log|reserve|settle|commit|release|extend|confirm)(\/batch)?(\/cancel)?(\?|$)/;
 /**
  * Paths that are retried even if all nodes refuse the connection, because losing them leaves the real cost uncounted.
  */
@@ -29,8 +30,8 @@ const AVOID_MS = 5_000;
  * excluded, because they mean that the node crashed. So does `UNKNOWN_CERTIFICATE_VERIFICATION_ERROR` in Bun 1.3.
  */
 const NOT_TALLYKEEP_CODES = /^(ERR_SSL|HPE)_(?!.*EOF)|(?<!UNKNOWN_)CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|^PATH_LEN/;
-/** The same errors in Deno and workerd, which report no codes. */
-const NOT_TALLYKEEP_MESSAGES = /invalid peer certificate|received corrupt message/;
+/** The same errors in Deno and workerd, which report no codes, and in a write of `node:https`. */
+const NOT_TALLYKEEP_MESSAGES = /invalid peer certificate|received corrupt message|^write EPROTO (?!.*eof)/;
 /** Older versions of workerd report only an "internal error", and write the cause to their own log. */
 const HIDDEN_CAUSE = "; the likely cause is that workerd's trustedCertificates lack the cluster's CA (see its log)";
 /** The error for a truncated response. Its code distinguishes it from a refused connection. */

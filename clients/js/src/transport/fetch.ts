@@ -14,9 +14,11 @@ declare const Deno: { createHttpClient(options: { caCerts: string[]; http2: bool
 
 /**
  * Returns a `fetch` that trusts the CA certificates in a PEM text. Deno and Bun each have an option for that. Other
- * platforms ignore it, because their own configuration decides whom they trust.
+ * platforms ignore it, because their own configuration decides whom they trust. Without `ca`, the platform's
+ * own `fetch` is used.
  */
-export function createFetch(ca: string): typeof fetch {
+export function createFetch(ca: string | undefined): typeof fetch | undefined {
+  if (ca === undefined) return undefined;
   // With HTTP/2, all queues would compete for the streams of one connection.
   const trust =
     typeof Deno === "undefined" ? { tls: { ca } } : { client: Deno.createHttpClient({ caCerts: [ca], http2: false }) };

@@ -1,7 +1,8 @@
 /** The Node.js transport. undici's `dispatch` uses far less CPU than `fetch`, and a third less than `node:http`. */
 
 import { once } from "node:events";
-import { Agent, request } from "node:https";
+import { Agent as HttpAgent, request } from "node:http";
+import { Agent as HttpsAgent } from "node:https";
 import { Readable } from "node:stream";
 import { createSecureContext } from "node:tls";
 
@@ -28,14 +29,18 @@ const OPTIONS = {
  * their handshakes would block the event loop until calls time out.
  */
 const HANDSHAKES_MAX = 4;
+/** The statuses with which a `Response` must not have a body. */
+const NULL_BODY_STATUSES = [204, 205, 304];
 
 /**
- * Returns the subset of `fetch` that the `fetch` transport uses, which trusts only the CA certificates in a PEM text.
- * The built-in `fetch` accepts a CA only through a dispatcher, whose interface depends on the version of Node.js.
+ * Returns the subset of `fetch` that the `fetch` transport uses. With `ca`, it trusts only the certificates in that PEM
+ * text. The built-in `fetch` cannot replace its connections after a timeout, and keeps a dead HTTP/2 session for minutes.
  */
-export function createFetch(ca: string): typeof fetch {
-  const agent = new Agent({ ca, keepAlive: true, timeout: OPTIONS.keepAliveTimeout });
+export function createFetch(ca: string | undefined): typeof fetch {
+  const pooling = { keepAlive: true, timeout: OPTIONS.keepAliveTimeout };
+  const agents = { http: new HttpAgent(pooling), https: new HttpsAgent({ ...pooling, ca }) };
   return async (url, { method, headers, body, signal } = {}) => {
+    const agent = String(url).startsWith("https:") ? agents.https : agents.http;
     const options = { agent, method, headers: { ...(headers as object), "accept-encoding": "identity" } };
     const sent = request(String(url), { ...options, signal: signal! }).end(body);
     // An error after the response has begun also fails its stream.
@@ -44,7 +49,15 @@ export function createFetch(ca: string): typeof fetch {
     });
     const [response] = await once(sent, "response");
     const init = { status: response.statusCode, statusText: response.statusMessage, headers: response.headers };
-    return new Response(Readable.toWeb(response) as ReadableStream, init);
+    if (method === "HEAD" || NULL_BODY_STATUSES.includes(init.status)) {
+      response.resume();
+      return new Response(null, init);
+    }
+    const stream = Readable.toWeb(response) as ReadableStream;
+    // A proxy may compress regardless. The signal makes an aborted stream fail with its reason.
+    const isCompressed = response.headers["content-encoding"] === "gzip";
+    const decoder = isCompressed ? new DecompressionStream("gzip") : new TransformStream();
+    return new Response(stream.pipeThrough(decoder, { signal: signal! }), init);
   };
 }
 

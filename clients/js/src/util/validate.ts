@@ -36,6 +36,35 @@ export function rejectUnknownOptions(options: unknown, known: readonly string[])
   }
 }
 
+/**
+ * Rejects an object of options that follows a function's `count` arguments, and so would be ignored. Other values pass,
+ * such as the name of the signal that a handler receives.
+ */
+export function rejectExtraOptions(args: IArguments, count: number): void {
+  for (let index = count; index < args.length; index++) {
+    if (!isRecord(args[index])) continue;
+    throw new TypeError(`this call takes no options as argument ${index + 1}: ${Object.keys(args[index]).join(", ")}`);
+  }
+}
+
+/**
+ * Returns the options `names` of a call that accepts them in either of its two arguments.
+ * @throws {TypeError} if the second has other options, or if both have the same option.
+ */
+export function mergeOptions<Options extends object>(
+  first: NoInfer<Options>,
+  second: Options | undefined,
+  names: readonly (keyof Options & string)[],
+): Options {
+  if (second === undefined) return first;
+  rejectUnknownOptions(second, names);
+  const repeated = names.find((name) => first[name] !== undefined && second[name] !== undefined);
+  if (repeated !== undefined) throw new TypeError(`${repeated} must not be in both arguments`);
+  return Object.fromEntries(
+    names.map((name) => [name, second[name] === undefined ? first[name] : second[name]]),
+  ) as Options;
+}
+
 /** Like {@link rejectUnknownOptions}, for the value of the option `path`. */
 export function rejectUnknownFields(path: string, fields: unknown, known: readonly string[]): void {
   if (!isRecord(fields)) throw new TypeError(`${path} must be an object, with fields from: ${known.join(", ")}`);
