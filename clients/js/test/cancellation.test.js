@@ -2,14 +2,18 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
+import { readFile } from "node:fs/promises";
 import test from "node:test";
 import { promisify } from "node:util";
 
 import { Client } from "tallykeep-client";
 
+import { createFetch } from "#transport";
+
 import { stopClock } from "./support/clock.js";
 import { captureErrors } from "./support/console.js";
 import { ALLOWED, json, problem, startFakeNode } from "./support/fake.js";
+import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 
 const CHECK = { identifier: "acme", type: "api", cost: 5 };
@@ -195,4 +199,28 @@ test("a program that ends logs the denied checks that it has not cancelled", asy
     stderr,
     /^tallykeep: a denied check may be billed: {"type":"api","identifier":"acme","cost":5,"time":\d+}$/m,
   );
+});
+
+test("with the usual token, a node bills only the checks that the fallback allowed after their responses were lost", async (t) => {
+  const lines = captureErrors(t);
+  const cluster = await installCluster(t);
+  await cluster.run("policy", "put", "api", "calls=100/year,metered");
+  const send = createFetch(await readFile(cluster.ca, "utf8"));
+  const loseDecisions = async (url, init) => {
+    const response = await send(url, init);
+    if (!url.includes("/check/batch?")) return response;
+    await response.text();
+    return Response.json({ code: "unknown_outcome" }, { status: 503, headers: { "Retry-After": "600" } });
+  };
+  for (const [fallback, billed] of Object.entries({ local: 0, allow: 10 })) {
+    const client = new Client({ url: cluster.url, fetch: loseDecisions, timeoutMs: 60_000, fallback });
+    const check = { ...CHECK, identifier: fallback };
+    await Promise.all([client.check({ ...check, cost: 0 }), client.check(check), client.checkAll({ checks: [check] })]);
+    await client.close();
+    const { periods } = await client.queryUsage({ identifier: fallback, type: "api" });
+    assert.deepEqual([periods[0].refunded, periods[0].total], [10, billed]);
+  }
+  assert.doesNotMatch(lines().join(), /may be billed/);
+  const refund = new Client({ url: cluster.url }).refund({ identifier: "allow", type: "api", amount: 1 });
+  await assert.rejects(refund, { status: 403, code: "scope_missing" });
 });

@@ -1,7 +1,6 @@
 /** The Node.js transport. undici's `dispatch` uses far less CPU than `fetch`, and a third less than `node:http`. */
 
 import { once } from "node:events";
-import { Agent as HttpAgent, request } from "node:http";
 import { Agent as HttpsAgent } from "node:https";
 import { Readable } from "node:stream";
 import { createSecureContext } from "node:tls";
@@ -12,6 +11,9 @@ import Pool from "undici/lib/dispatcher/pool.js";
 
 import type { Settings } from "../options.js";
 import { RESPONSE_BYTES_MAX, TIMEOUT, type WireResponse, type Transport } from "./transport.js";
+
+// An `import` would evaluate the module's `WebSocket`, which sets the dispatcher of the program's own `fetch`.
+const { Agent: HttpAgent, request } = process.getBuiltinModule("node:http");
 
 const OPTIONS = {
   // With HTTP/2, all queues would compete for the streams of one connection.
