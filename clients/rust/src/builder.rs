@@ -14,7 +14,7 @@ use crate::limits::backlog::Backlog;
 use crate::limits::fallback::{Fallback, FallbackLimiter};
 use crate::limits::limiter::{Limit, check_limits};
 use crate::limits::report::UNREPORTED_MAX;
-use crate::limits::unacknowledged::UNACKNOWLEDGED_BATCHES_MAX;
+use crate::limits::unacknowledged::UndoPermits;
 use crate::transport::batch::ITEMS_IN_FLIGHT_MAX;
 use crate::transport::calls::{Calls, SINGLES_MAX};
 use crate::transport::failover::Nodes;
@@ -123,7 +123,8 @@ impl Builder {
     }
 
     /// How much longer than `timeout` the cluster remembers the key of a call: a minute by default.
-    /// During this time you can repeat the call with [`Error::idempotency_key`].
+    /// During this time you can repeat the call with [`Error::idempotency_key`], and the client undoes a call that got no
+    /// decision. The cluster cancels a check only if `timeout` and `margin` add up to at most ten minutes.
     pub fn key_margin(mut self, margin: Duration) -> Self {
         self.key_margin = margin;
         self
@@ -197,7 +198,7 @@ impl Builder {
             reports: Default::default(),
             deliveries: Default::default(),
             are_entries_failing: Default::default(),
-            resent_reservation_batches: Semaphore::new(UNACKNOWLEDGED_BATCHES_MAX),
+            undo_permits: UndoPermits::default(),
             resent_settlements: Semaphore::new(UNREPORTED_MAX),
             renew_reservations: self.renew_reservations,
             sessions: Mutex::default(),

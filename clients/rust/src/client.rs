@@ -1,7 +1,7 @@
 //! The client.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fmt, slice};
 
 use serde_json::{Value, json};
@@ -19,6 +19,7 @@ use crate::builder::{Builder, validate_token};
 use crate::connection_string::ConnectionString;
 use crate::error::{Error, Result, require};
 use crate::limits::backlog::Lane;
+use crate::limits::cancellation::DenialsInDoubt;
 use crate::limits::check::{Check, Group, OnExpiry};
 use crate::limits::fallback::Fallback;
 use crate::limits::limiter::{Cost, Decision, Refund};
@@ -198,7 +199,7 @@ impl Client {
     /// [idempotency key](Client::with_idempotency_key), it is left for your retry instead.
     ///
     /// # Errors
-    /// As [`Client::check`]. A reservation of the [`Fallback`] is settled like any other, but not by its id.
+    /// As [`Client::check`]. A reservation of the [`Fallback`] is settled like any other, but has no id.
     pub async fn reserve(
         &self,
         check: Check<'_>,
@@ -263,20 +264,27 @@ impl Client {
         }
         // A caller that repeats its own key may have received and used the expired reservation, and must not get a
         // second one.
-        let is_lost = |error: &Error| has_expired(error) && error.released().is_some();
+        let is_lost = |error: &Error| has_expired(error) && error.undone().is_some();
         let is_batched = self.may_batch() && (group.expiry.is_some() || !group.is_list);
         let backlog = if is_batched { &self.calls.batched } else { &self.calls.unbatched };
         let waiting = backlog.add(group.checks);
+        let time = SystemTime::now();
         match self.decide_remotely(group, waiting.lane).await {
             Err(error) if error.code() == Some("cost_exceeds_limit") => deny(error),
             Err(error) if error.code() == Some("unknown_limit") => deny_name(error),
             Err(error) if error.is_outage() || is_lost(&error) => {
                 // The cluster may bill a check, or a reservation that is charged on expiry. Its usage is then only
-                // logged, as a closed channel says, unless its unacknowledged reservation is released.
+                // logged, as a closed channel says, unless the call is undone.
                 let is_charged = group.expiry.is_none_or(|(_, action)| action == OnExpiry::Charge);
                 let unknown = error.may_be_applied().then(|| watch::channel(false).1);
-                let bill_after = error.released().cloned().or(unknown).filter(|_| is_charged);
+                let undone = error.undone().cloned();
+                let bill_after = undone.clone().or(unknown).filter(|_| is_charged);
                 let (decision, key) = local.decide(group, error)?;
+                if let Some(undone) = undone.filter(|_| !decision.allowed && group.expiry.is_none())
+                {
+                    let denials = DenialsInDoubt::new(local, group.checks, time, undone);
+                    self.calls.spawn_delivery(&Handle::current(), denials.wait());
+                }
                 let billed = if decision.allowed { group.checks } else { &[] };
                 let bills = billed.iter().filter_map(|check| local.find_bill(check));
                 let Some(key) = key else {
@@ -304,7 +312,11 @@ impl Client {
             (None, false) => self.send_item(Kind::Checks, lane, group.to_json()).await?,
             (None, true) => {
                 let request = api.decision_request(&["check", "batch"], group.to_json());
-                let response = self.call(&Request { lane, ..request }).await?;
+                let request = Request { lane, ..request };
+                let response = match self.may_batch() {
+                    true => self.calls.send_atomic(request).await?,
+                    false => self.call(&request).await?,
+                };
                 let policies = Arc::new(response.policies());
                 Outcome { response, policies, reservation: None }
             }
@@ -348,9 +360,9 @@ impl Client {
             .decision()
     }
 
-    /// Waits until everything that the client sends in the background is delivered: commits, releases, the entries of
-    /// [`Client::log_in_background`], and the usage that the [`Fallback`] has allowed. Returns false if something is
-    /// still pending after the client's timeout. Call this before the program exits.
+    /// Waits until everything that the client sends in the background is delivered: commits, releases, cancellations,
+    /// the entries of [`Client::log_in_background`], and the usage that the [`Fallback`] has allowed. Returns false if
+    /// something is still pending after the client's timeout. Call this before the program exits.
     pub async fn flush(&self) -> bool {
         let Calls { reports, deliveries, .. } = &*self.calls;
         reports.pending.send_replace(());
@@ -460,12 +472,12 @@ impl Client {
     /// not change.
     ///
     /// `amount` is a number for each limit name, such as `[("tokens", 300)]`, or one number for all limits, of which at most
-    /// one may have metered usage. Unlisted limits are not refunded. Metered limits are refunded only if the token has the
-    /// scope `billing`. `time_ms` is when the usage happened, up to 35 days ago. Only the metered limits of the policy are
-    /// then refunded.
+    /// one may have metered usage. Unlisted limits are not refunded. `time_ms` is when the usage happened, up to 35 days
+    /// ago. Only the metered limits of the policy are then refunded.
     ///
     /// # Errors
-    /// Any [`crate::ErrorKind`]. In an outage, the same applies as to [`Client::charge`].
+    /// Any [`crate::ErrorKind`]; `scope_missing` if the refund would lower a bill, and the token lacks the scope
+    /// `billing`. In an outage, the same applies as to [`Client::charge`].
     pub async fn refund(
         &self,
         identifier: &str,

@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::limits::unacknowledged::Released;
+use crate::limits::unacknowledged::Undone;
 
 /// The result of a call.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -51,8 +51,8 @@ pub struct Error {
     node_errors: Arc<[String]>,
     /// The call's `Idempotency-Key`.
     key: Option<Arc<str>>,
-    /// Set if the call has left an unacknowledged reservation.
-    released: Option<Box<Released>>,
+    /// Set if the call has left an unacknowledged reservation or check, which the client is undoing.
+    undone: Option<Box<Undone>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
@@ -68,7 +68,7 @@ impl Error {
             may_be_applied: false,
             node_errors: Arc::default(),
             key: None,
-            released: None,
+            undone: None,
             source: None,
         }
     }
@@ -134,12 +134,12 @@ impl Error {
         Self { key: None, ..self }
     }
 
-    pub(crate) fn with_released(self, released: Released) -> Self {
-        Self { released: Some(Box::new(released)), ..self }
+    pub(crate) fn with_undone(self, undone: Undone) -> Self {
+        Self { undone: Some(Box::new(undone)), ..self }
     }
 
-    pub(crate) fn released(&self) -> Option<&Released> {
-        self.released.as_deref()
+    pub(crate) fn undone(&self) -> Option<&Undone> {
+        self.undone.as_deref()
     }
 
     pub(crate) fn with_source(

@@ -72,7 +72,7 @@ impl<'a> Check<'a> {
 }
 
 /// A plain check with its own limits. Unless it is `strict`, a node accepts it under a metered policy at a cost of 0,
-/// because it could be a probe.
+/// because it could be a probe, and lets a single unnamed window continue the count of another.
 #[derive(Serialize)]
 struct Strict<'a> {
     #[serde(flatten)]
@@ -115,7 +115,7 @@ impl<'a> Group<'a> {
         let (mut body, (ttl_ms, on_expiry)) = match (self.is_list, self.expiry) {
             (false, None) => {
                 let check = &self.checks[0];
-                let strict = check.type_.is_some() && !check.limits.is_empty();
+                let strict = !check.limits.is_empty();
                 return if strict { json(&Strict { check, strict }) } else { json(check) };
             }
             (true, None) => return json(&json!({"checks": self.checks, "atomic": true})),

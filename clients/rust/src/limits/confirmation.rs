@@ -58,9 +58,6 @@ pub(crate) async fn confirm(
     calls: &Calls,
     location: &Location,
 ) -> Result<Duration, ReservationError> {
-    if matches!(location, Location::Lost) {
-        return Err(ReservationError::Unknown);
-    }
     let fallback = calls.local.fallback;
     let mut error = match renew_or_readmit(calls, location).await {
         Err(ReservationError::Failed(error)) => error,
@@ -72,7 +69,7 @@ pub(crate) async fn confirm(
     }
     if error.code() == Some("reservation_settled") {
         // No fallback allows the work any more, because it could not be billed.
-        error = match has_succeeded(calls, location.id()).await {
+        error = match has_succeeded(calls, location).await {
             Ok(true) => return Err(ReservationError::Committed),
             Ok(false) => return Err(ReservationError::Released),
             Err(error) => error,
@@ -95,7 +92,7 @@ pub(crate) async fn renew_or_readmit(
         Err(error) if error.code() == Some("reservation_expired") => {}
         renewed => return Ok(renewed?),
     }
-    let denial = match calls.send_single(&calls.api.confirm(location.id()), None).await {
+    let denial = match calls.send_single(&calls.api.confirm(location.id()?), None).await {
         Ok(response) if response.status == 200 => return Ok(renewal::parse_time_left(&response)?),
         response => response.and_then(|response| response.decision()),
     };
@@ -113,14 +110,14 @@ pub(crate) async fn renew_or_readmit(
 }
 
 /// Returns true if a reservation is committed, unless its commit reported a failure.
-pub(crate) async fn has_succeeded(calls: &Calls, id: &str) -> Result<bool, Error> {
+pub(crate) async fn has_succeeded(calls: &Calls, location: &Location) -> Result<bool, Error> {
     #[derive(Deserialize)]
     struct Status {
         state: String,
         #[serde(default)]
         failed: bool,
     }
-    let response = calls.send_single(&calls.api.get_reservation(id), None).await?;
+    let response = calls.send_single(&calls.api.get_reservation(location.id()?), None).await?;
     let status = response.json::<Status>()?;
     Ok(status.state == "committed" && !status.failed)
 }

@@ -278,6 +278,16 @@ impl FallbackLimiter {
         Some(names)
     }
 
+    /// Returns true unless the cached policy of `type_` shows that the limit `name` is not metered or, without a name,
+    /// that none is.
+    pub(crate) fn may_meter(&self, type_: Option<&str>, name: Option<&str>) -> bool {
+        let is_metered =
+            |one: &Limit| one.metered && (name.is_none() || one.name.as_deref() == name);
+        let memory = lock(&self.memory);
+        let limits = memory.find_plan_limits(&Check::new("", type_), None);
+        limits.is_none_or(|limits| limits.iter().any(is_metered))
+    }
+
     /// Returns the bill for a check, unless it is known to be unmetered.
     pub(crate) fn find_bill(&self, check: &Check<'_>) -> Option<Bill> {
         if !check.limits.is_empty() {

@@ -2,6 +2,7 @@
 
 pub(crate) mod backlog;
 pub(crate) mod blocks;
+pub(crate) mod cancellation;
 pub(crate) mod check;
 pub(crate) mod confirmation;
 pub(crate) mod counts;

@@ -109,7 +109,6 @@ pub(crate) async fn extend(
         Location::Fallback { key, .. } => {
             calls.local.counts().extend(key, ttl_ms, calls.local.now_ms())
         }
-        Location::Lost => None,
     };
     // A local reservation that holds nothing needs no further renewal.
     Ok(left_ms.map_or(Duration::MAX, Duration::from_millis))

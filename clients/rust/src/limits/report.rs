@@ -14,7 +14,7 @@ use crate::api::Kind;
 use crate::error::Error;
 use crate::limits::limiter::{Cost, REQUESTS_MAX};
 use crate::limits::settlement::SETTLEMENT_TARGET;
-use crate::limits::unacknowledged::Released;
+use crate::limits::unacknowledged::Undone;
 use crate::local_log::{self, CHARGES};
 use crate::lock;
 use crate::outside::sanitize_name;
@@ -141,8 +141,8 @@ fn describe_parts(parts: &[Cost]) -> String {
 pub(crate) struct UsageInDoubt(pub(crate) Vec<Usage>);
 
 impl UsageInDoubt {
-    /// Sends the usage once its unacknowledged reservation is `released`. It joins no sum, which would mark it again.
-    pub(crate) async fn send_after(mut self, calls: Arc<Calls>, mut released: Released) {
+    /// Sends the usage once its unacknowledged call is `undone`. It joins no sum, which would mark it again.
+    pub(crate) async fn send_after(mut self, calls: Arc<Calls>, mut undone: Undone) {
         self.0.retain_mut(|usage| !usage.is_free());
         let charges: Vec<_> = self.0.iter().map(Usage::to_charge).collect();
         let marking = async {
@@ -150,7 +150,7 @@ impl UsageInDoubt {
             Vec::from_iter(charges.iter().map(|charge| CHARGES.mark(charge)))
         };
         let delivery = async move {
-            if released.wait_for(|is_released| *is_released).await.is_ok() {
+            if undone.wait_for(|is_undone| *is_undone).await.is_ok() {
                 join_all(self.0.drain(..).map(|usage| usage.send(Arc::clone(&calls)))).await;
             }
         };
@@ -183,8 +183,7 @@ impl Drop for SentCharges<'_> {
 }
 
 fn log_doubt(charge: Value) {
-    let line =
-        json!({"unreported": charge, "mayBeBilled": true, "reason": "may be billed already"});
+    let line = format_args!("tallykeep: gave up a charge, which may be billed already: {charge}");
     local_log::write(SETTLEMENT_TARGET, line);
 }
 

@@ -8,19 +8,16 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::api;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::limits::check::Group;
 use crate::limits::confirmation::{self, ReservationError};
 use crate::limits::fallback::Bill;
 use crate::limits::limiter::{Cost, Decision};
 use crate::limits::renewal::{self, Renewal};
 use crate::limits::settlement::{Action, Estimate, Settlement};
-use crate::limits::unacknowledged::Released;
+use crate::limits::unacknowledged::Undone;
 use crate::limits::waiting::{Key, build_key};
 use crate::transport::calls::Calls;
-
-/// The id of every reservation that the fallback has made.
-const LOCAL_ID: &str = "local";
 
 /// The result of [`Client::reserve`](crate::Client::reserve).
 #[derive(Debug)]
@@ -83,17 +80,16 @@ pub(crate) enum Location {
         key: String,
         names: Option<Vec<String>>,
         bills: Vec<Bill>,
-        bill_after: Option<Released>,
+        bill_after: Option<Undone>,
     },
-    /// A fallback made the reservation, and only its id is left.
-    Lost,
 }
 
 impl Location {
-    pub(crate) fn id(&self) -> &str {
+    pub(crate) fn id(&self) -> Result<&str> {
+        let message = "the reservation has no id, because the cluster made no decision, and only the fallback allowed it";
         match self {
-            Self::Cluster(id) => id,
-            Self::Fallback { .. } | Self::Lost => LOCAL_ID,
+            Self::Cluster(id) => Ok(id),
+            Self::Fallback { .. } => Err(Error::new(ErrorKind::NoResponse, message)),
         }
     }
 }
@@ -115,9 +111,7 @@ impl Reservation {
     }
 
     pub(crate) fn from_id(calls: &Arc<Calls>, id: &str) -> Self {
-        let location =
-            if id == LOCAL_ID { Location::Lost } else { Location::Cluster(id.to_owned()) };
-        let mut handle = Self::new(calls, location);
+        let mut handle = Self::new(calls, Location::Cluster(id.to_owned()));
         handle.on_drop = None;
         handle
     }
@@ -159,17 +153,23 @@ impl Reservation {
     }
 
     /// Returns the reservation's id.
-    pub fn id(&self) -> &str {
+    ///
+    /// # Errors
+    /// An [outage](Error::is_outage), if only the fallback has allowed the request. No other process could bill it.
+    pub fn id(&self) -> Result<&str> {
         self.location.id()
     }
 
     /// Returns the id without settling the reservation, so that another process can do that with
     /// [`Client::reservation`](crate::Client::reservation). Renewal stops, and the recorded cost is discarded.
     ///
-    /// If the decision is not [`counted`](Decision::counted), the id is `local`, which cannot be billed.
-    pub fn into_id(mut self) -> String {
-        self.on_drop = None;
-        self.id().to_owned()
+    /// # Errors
+    /// As [`id`](Self::id). The reservation is then released.
+    pub fn into_id(mut self) -> Result<String> {
+        let id = self.id().map(str::to_owned);
+        self.recorded = None;
+        self.on_drop = id.is_err().then_some(Action::Release);
+        id
     }
 
     /// Notes the total cost so far, without I/O. It replaces the cost that was recorded earlier, except that costs by
@@ -194,9 +194,8 @@ impl Reservation {
     /// cluster's reservation open. Without a `cost`, a rejected recorded cost is an error too, but the
     /// [rest of it](Reservation) is committed.
     ///
-    /// After `unknown_reservation`, the reservation may be billed already. A handle made from the id `local` fails with
-    /// [`crate::ErrorKind::Argument`]. After an outage error, the client resends up to 100,000 settlements in the
-    /// background until the cluster responds.
+    /// After `unknown_reservation`, the reservation may be billed already. After an outage error, the client resends
+    /// up to 100,000 settlements in the background until the cluster responds.
     pub fn commit(mut self, cost: impl Into<Option<Cost>>) -> impl Future<Output = Result<()>> {
         let cost = cost.into();
         let may_amend = cost.is_none();
@@ -262,6 +261,6 @@ impl Drop for Reservation {
 
 impl fmt::Debug for Reservation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reservation").field("id", &self.id()).finish_non_exhaustive()
+        f.debug_struct("Reservation").field("id", &self.id().ok()).finish_non_exhaustive()
     }
 }

@@ -18,7 +18,7 @@ use crate::limits::fallback::Bill;
 use crate::limits::limiter::Cost;
 use crate::limits::report::{Usage, UsageInDoubt, log_partial_bill};
 use crate::limits::reservation::Location;
-use crate::limits::unacknowledged::Released;
+use crate::limits::unacknowledged::Undone;
 use crate::limits::waiting::Key;
 use crate::local_log::{self, COMMITS, Mark, USAGE_TARGET};
 use crate::transport::calls::{Calls, RESEND_PAUSE};
@@ -26,7 +26,6 @@ use crate::transport::request::json;
 
 /// The `log` target of the details of reservations that could not be settled.
 pub(crate) const SETTLEMENT_TARGET: &str = "tallykeep::settlement";
-const LOST_MESSAGE: &str = "the fallback made this reservation during an outage, so it cannot be billed by its id: call charge instead";
 
 /// How a reservation ends.
 #[derive(Clone, Copy, PartialEq)]
@@ -122,8 +121,6 @@ impl Settlement {
             (_, Location::Fallback { key, bills, bill_after, .. }) => self
                 .apply(calls, key, bills)
                 .map(|usage| report(calls, runtime, usage, bill_after.clone())),
-            (_, Location::Lost) if self.action == Action::Release => Ok(()),
-            (_, Location::Lost) => Err(Error::argument(LOST_MESSAGE)),
         };
         sender.send(self.to_reply(&result)).expect("the receiver is in scope");
         self.result = Some(result);
@@ -296,7 +293,7 @@ impl Settlement {
                 matches!(error.code(), Some("unknown_reservation" | "reservation_settled"));
             self.may_be_billed = was_in_doubt || is_gone || error.may_be_applied();
             if self.action == Action::CommitJobRun && error.code() == Some("reservation_settled") {
-                result = match has_succeeded(calls, self.location.id()).await {
+                result = match has_succeeded(calls, &self.location).await {
                     Ok(true) => {
                         // The bill is that of the other run.
                         self.rejected = None;
@@ -323,7 +320,7 @@ impl Settlement {
             Action::CommitFailed => json!({"action": "commit", "cost": self.cost, "failed": true}),
             Action::Release => json!({"action": "release"}),
         };
-        item["reservation"] = self.location.id().into();
+        item["reservation"] = self.location.id().ok().into();
         omit_nulls(item)
     }
 }
@@ -343,8 +340,8 @@ impl Drop for Settlement {
                 (Some(Ok(())), None) => "the reserved cost".to_owned(),
                 _ => "possibly nothing, because the commit of the rest has failed too".to_owned(),
             };
-            let subject =
-                format!("the reservation {:?} {}", self.location.id(), json!(self.reserved));
+            let id = self.location.id().map(|id| format!("{id:?} ")).unwrap_or_default();
+            let subject = format!("the reservation {id}{}", json!(self.reserved));
             log_partial_bill(&subject, &billed, parts, reason);
         }
         let reason = match &self.result {
@@ -362,19 +359,19 @@ impl Drop for Settlement {
     }
 }
 
-/// Reports the usage that the fallback has allowed: at once, or `after` its unacknowledged reservation is released.
-/// If that release fails, the usage is logged instead.
+/// Reports the usage that the fallback has allowed: at once, or `after` its unacknowledged call is undone.
+/// If that fails, the usage is logged instead.
 pub(crate) fn report(
     calls: &Arc<Calls>,
     runtime: &Handle,
     usage: Vec<Usage>,
-    after: Option<Released>,
+    after: Option<Undone>,
 ) {
-    let Some(released) = after else {
+    let Some(undone) = after else {
         usage.into_iter().for_each(|one| one.report(calls, runtime));
         return;
     };
-    calls.spawn_delivery(runtime, UsageInDoubt(usage).send_after(Arc::clone(calls), released));
+    calls.spawn_delivery(runtime, UsageInDoubt(usage).send_after(Arc::clone(calls), undone));
 }
 
 /// Returns the indexes of the bills that may have the metered limit `name`, unless a check has reserved that name.

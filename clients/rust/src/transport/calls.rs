@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use reqwest::Method;
 use tokio::runtime::{self, Handle};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -17,7 +17,7 @@ use crate::limits::check::Check;
 use crate::limits::fallback::{Fallback, FallbackLimiter};
 use crate::limits::outage::Outage;
 use crate::limits::report::{Reports, SentCharges};
-use crate::limits::unacknowledged::{self, UnacknowledgedReservation};
+use crate::limits::unacknowledged::{self, SentRequest, UndoPermits};
 use crate::limits::waiting::WaitQueues;
 use crate::lock;
 use crate::transport::batch::{self, Batch, Outcome, Queue};
@@ -50,8 +50,7 @@ pub(crate) struct Calls {
     pub(crate) are_entries_failing: watch::Sender<bool>,
     /// Each settlement that is resent holds one permit.
     pub(crate) resent_settlements: Semaphore,
-    /// Each batch of unacknowledged reservations that is resent holds one permit.
-    pub(crate) resent_reservation_batches: Semaphore,
+    pub(crate) undo_permits: UndoPermits,
     pub(crate) renew_reservations: bool,
     pub(crate) timeout: Duration,
     /// How long the cluster remembers an idempotency key after its last possible attempt.
@@ -139,13 +138,40 @@ impl Calls {
         request: &Request,
         node: Option<usize>,
     ) -> Result<Response> {
-        let session = self.session()?;
         let deadline = Instant::now() + self.timeout + request.wait;
-        let permit = timeout_at(deadline, session.find_slots(request).acquire_owned()).await;
-        let _permit = permit.map_err(|_| Error::unsent())?;
-        let transport = self.transport(&session, self.timeout);
+        let (_slot, transport) = self.wait_for_slot(request, deadline).await?;
         let Some(node) = node else { return self.send(&transport, request, deadline).await };
         self.nodes.send_to(node, &transport, request, deadline).await
+    }
+
+    /// Sends an atomic batch with a generated key, and cancels it if the fallback must decide it.
+    pub(crate) async fn send_atomic(self: &Arc<Self>, request: Request) -> Result<Response> {
+        let deadline = Instant::now() + self.timeout;
+        let (_slot, transport) = self.wait_for_slot(&request, deadline).await?;
+        let sent = SentRequest::new(transport, request);
+        match self.send(&sent.transport, &sent.request, deadline).await {
+            Err(error) if self.is_check_in_doubt(&error) => {
+                let body = sent.request.body.as_deref().unwrap_or_default().to_vec();
+                Err(sent.undo(self, Kind::Checks, &[body], error).remove(0))
+            }
+            response => response,
+        }
+    }
+
+    async fn wait_for_slot(
+        &self,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<(OwnedSemaphorePermit, Transport)> {
+        let session = self.session()?;
+        let slot = timeout_at(deadline, session.find_slots(request).acquire_owned()).await;
+        let slot = slot.map_err(|_| Error::unsent())?.expect("the semaphore is never closed");
+        Ok((slot, self.transport(&session, self.timeout)))
+    }
+
+    /// Without a fallback, the caller gets the error, and decides what it means.
+    fn is_check_in_doubt(&self, error: &Error) -> bool {
+        error.may_be_applied() && self.local.fallback != Fallback::Fail
     }
 
     /// Starts a task that a flush waits for.
@@ -197,8 +223,9 @@ impl Calls {
         }
         // A reservation whose caller goes away must still be released.
         let _pending = (kind == Kind::Reservations).then(|| self.deliveries.subscribe());
-        let request = self.api.batch(kind, &items);
         let transport = self.transport(session, self.timeout);
+        let sent = SentRequest::new(transport, self.api.batch(kind, &items));
+        let request = &sent.request;
         let resent = self.transport(session, RESEND_TIME);
         let response = match kind {
             Kind::BackgroundEntries => {
@@ -208,18 +235,23 @@ impl Calls {
                 };
                 let end = Some(batch.deadline);
                 let response =
-                    self.resend(resent, &request, end, &mut false, || set_failing(true)).await;
+                    self.resend(resent, request, end, &mut false, || set_failing(true)).await;
                 response.inspect(|_| set_failing(false))
             }
             Kind::Reports => {
-                let mut sent = SentCharges { items: &items, is_in_doubt: false };
-                self.resend(resent, &request, None, &mut sent.is_in_doubt, || ()).await
+                let mut charges = SentCharges { items: &items, is_in_doubt: false };
+                self.resend(resent, request, None, &mut charges.is_in_doubt, || ()).await
             }
-            _ => self.send(&transport, &request, batch.deadline).await,
+            _ => self.send(&sent.transport, request, batch.deadline).await,
         };
         // A caller that receives the key in its error may repeat it to get the reservation.
         let reveals_key =
             self.local.fallback == Fallback::Fail && items.len() == 1 && !callers[0].is_closed();
+        let must_undo = |error: &Error| match kind {
+            Kind::Reservations => error.may_be_applied() && !reveals_key,
+            Kind::Checks => self.is_check_in_doubt(error),
+            _ => false,
+        };
         let outcomes = match response.and_then(|it| batch::split(self, kind, &it, items.len())) {
             Ok(outcomes) if kind == Kind::Reservations => {
                 let pairs = items.iter().zip(outcomes);
@@ -228,22 +260,8 @@ impl Calls {
                     .collect()
             }
             Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
-            Err(error) if kind == Kind::Reservations && error.may_be_applied() && !reveals_key => {
-                let error = error.without_key();
-                let pending: Vec<_> = items
-                    .iter()
-                    .map(|item| UnacknowledgedReservation::new(item, error.clone()))
-                    .collect();
-                let errors = pending.iter().map(|one| Err(one.to_error())).collect();
-                let release = unacknowledged::release(
-                    Arc::clone(self),
-                    transport,
-                    request,
-                    batch.deadline,
-                    pending,
-                );
-                self.spawn_delivery(&Handle::current(), release);
-                errors
+            Err(error) if must_undo(&error) => {
+                sent.undo(self, kind, &items, error).into_iter().map(Err).collect()
             }
             Err(error) => {
                 // The key belongs to the whole batch, so it cannot be used to retry a single call.

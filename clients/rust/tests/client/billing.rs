@@ -83,12 +83,16 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
     cluster.signal(1, "KILL").await;
     let short_timeout_client =
         cluster.builder().timeout(std::time::Duration::from_secs(1)).build().unwrap();
-    short_timeout_client.reservation(&running.into_id()).commit(Cost::All(6)).await.unwrap_err();
+    short_timeout_client
+        .reservation(&running.into_id().unwrap())
+        .commit(Cost::All(6))
+        .await
+        .unwrap_err();
     // This client has not cached the policy, so its fallback limits stand in for it.
     let local = cluster.builder().timeout(LONG).fallback_limit(limits).build().unwrap();
     for client in [&local, &allow] {
-        // The first check after the kill may be sent on the dead connection. The client never bills such a check,
-        // because the node might already have counted it. A cost of 0 keeps the totals the same either way.
+        // The first check after the kill may be sent on the dead connection. With a cost of 0, it needs no
+        // cancellation.
         client.check(Check::new("other", "api").cost(0)).await.unwrap();
         let reserve = async |cost: Cost| {
             let check = Check::new("r", "api").cost(cost);
@@ -108,7 +112,10 @@ async fn billed_usage_equals_the_cost_of_allowed_requests_including_those_during
         drop(reserve(60.into()).await);
         reserve(60.into()).await.record([("a", 1)]);
         reserve(3.into()).await.release().await.unwrap();
-        assert_eq!(reserve(3.into()).await.into_id(), "local");
+        // A reservation that cannot be queued is released, or the next one would not fit.
+        for _ in 0..2 {
+            assert!(reserve(60.into()).await.into_id().unwrap_err().is_outage());
+        }
 
         // The limits `a` and `b` are reserved with different costs, so committing one number for both is ambiguous.
         let uneven = || reserve([("a", 5), ("b", 0)].into());
@@ -203,6 +210,7 @@ async fn usage_allowed_during_an_outage_is_resent_to_the_cluster_without_double_
         match (request_index, request.path.as_str()) {
             (0, _) => ok.clone(),
             (_, "/charge/batch") => failures.lock().unwrap().pop().unwrap_or(ok.clone()),
+            (_, "/check/batch/cancel") => problem(404, "not_found", ""),
             _ => fail("unknown_outcome"),
         }
     })

@@ -120,7 +120,7 @@ async fn assert_limits_are_enforced(cluster: &Cluster, client: &Client) {
     assert!(reserve().await.unwrap().reservation.is_none());
     let reservation = reserved.reservation.unwrap();
     reservation.extend(minute).await.unwrap();
-    let id = reservation.into_id();
+    let id = reservation.into_id().unwrap();
     for _ in 0..2 {
         client.reservation(&id).commit(Cost::from([("tokens", 1)])).await.unwrap();
     }
@@ -148,7 +148,7 @@ async fn assert_limits_are_enforced(cluster: &Cluster, client: &Client) {
         let type_ = format!("{on_expiry:?}");
         let check = Check::new("expired", type_.as_str()).limits(FIVE);
         let reserved = client.reserve(check.clone().cost(2), Duration::from_millis(500), on_expiry);
-        let id = reserved.await.unwrap().reservation.unwrap().into_id();
+        let id = reserved.await.unwrap().reservation.unwrap().into_id().unwrap();
         wait_for("the reservation expires", async || {
             let shown = client.call(&Request::get(["reservations", &id])).await.unwrap();
             let is_open = shown.json::<Value>().unwrap()["state"] == "open";

@@ -66,9 +66,7 @@ async fn confirm_fails_with_a_wrong_token_or_in_an_outage_without_a_fallback() {
 #[tokio::test]
 async fn confirm_rejects_an_unknown_reservation_id() {
     let (_node, client) = start(Fallback::Allow, vec![(404, "unknown_reservation")]).await;
-    for id in ["local", "job"] {
-        assert!(matches!(client.reservation(id).confirm().await, Err(ReservationError::Unknown)));
-    }
+    assert!(matches!(client.reservation("job").confirm().await, Err(ReservationError::Unknown)));
 }
 
 #[tokio::test]

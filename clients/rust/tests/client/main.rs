@@ -2,6 +2,7 @@
 //! linking time.
 
 mod billing;
+mod cancellation;
 mod cluster;
 mod connection_strings;
 mod fake;

@@ -99,7 +99,7 @@ async fn outage_warning_says_what_happened_to_each_kind_of_check_once() {
 }
 
 #[tokio::test]
-async fn only_a_plain_check_with_a_type_and_its_own_limits_is_strict() {
+async fn only_a_plain_check_with_its_own_limits_is_strict() {
     let node = FakeNode::start(|_, _| problem(503, "no_leader", "retry-after: 3600\r\n")).await;
     let builder = Client::builder([&node.endpoint]).timeout(LONG);
     let own = || Check::new("a", "api").limits(OWN);
@@ -116,7 +116,8 @@ async fn only_a_plain_check_with_a_type_and_its_own_limits_is_strict() {
     wait_for("a probe is sent", async || node.requests().len() == 7).await;
     let requests = node.requests();
     assert_eq!(requests[5].checks()[0]["strict"], true);
-    assert_eq!(requests.iter().filter(|one| one.body.contains("strict")).count(), 1);
+    assert_eq!(requests.iter().filter(|one| one.body.contains("strict")).count(), 2);
+    assert_eq!(requests[1].checks()[0]["strict"], true, "a check without a type");
 }
 
 #[tokio::test]

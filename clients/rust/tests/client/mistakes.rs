@@ -264,7 +264,7 @@ async fn usage_is_still_billed_if_the_recorded_cost_is_invalid() {
     let client = cluster.builder().timeout(LONG).build().unwrap();
     let mut bills = record_wrong_costs(&client, "online").await;
 
-    let id = reserve(&client, "job", [("a", 10)]).await.into_id();
+    let id = reserve(&client, "job", [("a", 10)]).await.into_id().unwrap();
     let error = client.reservation(&id).commit(Cost::from([("a", 3), ("c", 2)])).await.unwrap_err();
     assert_eq!((error.kind(), error.may_be_applied()), (ErrorKind::Request, false));
     let mut job_run = client.reservation(&id).confirm().await.unwrap();

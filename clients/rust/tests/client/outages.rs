@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tallykeep_client::{Check, Client, Cost, Fallback, Limit, OnExpiry};
 
+use crate::cancellation::cancel;
 use crate::fake::{ALLOWED, FakeNode, Reply, problem};
 use crate::reservations::{LONG, accept};
 use crate::unbilled::Unbilled;
@@ -16,7 +17,7 @@ use crate::wait::wait_for;
 /// Returns the costs that are logged as possibly billed for `identifier`, in ascending order.
 pub(crate) fn list_doubtful_costs(identifier: &str) -> Vec<u64> {
     let lines = Unbilled::capture().find("may be billed already");
-    let charges = lines.iter().map(|line| &line["unreported"]);
+    let charges = lines.iter().map(|line| &line["subject"]);
     let own = charges.filter(|charge| charge["identifier"] == identifier);
     let read = |cost: &Value| cost.get("credits").unwrap_or(cost).as_u64().unwrap();
     let mut costs: Vec<_> = own.map(|charge| read(&charge["cost"])).collect();
@@ -27,11 +28,11 @@ pub(crate) fn list_doubtful_costs(identifier: &str) -> Vec<u64> {
 #[tokio::test]
 async fn usage_in_an_outage_is_charged_later_or_only_logged_if_the_cluster_may_have_counted_it() {
     Unbilled::capture();
-    for (code, logged, charged) in
-        [("unknown_outcome", vec![1, 2, 4, 8, 16], 32), ("no_leader", vec![], 63)]
+    for (code, logged, charged) in [("unknown_outcome", vec![4, 16], 43), ("no_leader", vec![], 63)]
     {
         let node = FakeNode::start(move |_, request| match request.path.as_str() {
             "/charge/batch" => Reply::Complete(200, String::new(), accept(request)),
+            "/check/batch/cancel" => cancel(request, json!({"status": 200, "found": true})),
             _ => problem(503, code, "retry-after: 3600\r\n"),
         })
         .await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tallykeep_client::{Check, Client, Cost, ErrorKind, Fallback, Limit, OnExpiry, Reservation};
+use tallykeep_client::{Check, Client, Cost, Fallback, Limit, OnExpiry, Reservation};
 use tokio::runtime::{self, Runtime};
 
 use crate::fake::{FakeNode, ReceivedRequest, Reply, dead_endpoint, problem};
@@ -90,7 +90,7 @@ async fn reservation_commits_its_recorded_cost_unless_the_caller_gives_an_explic
         prepare("explicit").await.commit(Cost::All(9)).await.unwrap();
         prepare("released").await.release().await.unwrap();
         prepare("committed").await.commit(None).await.unwrap();
-        client.reservation(&prepare("handed over").await.into_id()).into_id();
+        client.reservation(&prepare("handed over").await.into_id().unwrap()).into_id().unwrap();
         drop(prepare("dropped").await);
         let expected = [
             commit("explicit", json!(9)),
@@ -180,7 +180,7 @@ async fn reservation_is_released_if_the_caller_cancels_before_receiving_it() {
         assert!((&mut call).now_or_never().is_none());
         // This call shares a batch with `call`, so the node grants both reservations. `call` is then dropped without
         // being polled again, so the client must release the reservation "unread".
-        reserve(&client, "kept", 1).await.into_id();
+        reserve(&client, "kept", 1).await.into_id().unwrap();
     }
     assert_eq!(read_settlements(&node, &client).await, [release("in flight"), release("unread")]);
 }
@@ -190,7 +190,7 @@ async fn concurrent_billing_calls_without_an_explicit_idempotency_key_are_batche
     let (node, client) = start(|_, _| None).await;
     let ids: Vec<_> = (0..20).map(|number| number.to_string()).collect();
     let reservations = join_all(ids.iter().map(|id| reserve(&client, id, 1))).await;
-    assert!(reservations.iter().map(Reservation::id).eq(&ids));
+    assert!(reservations.iter().map(|one| one.id().unwrap()).eq(&ids));
     let commits = join_all(reservations.into_iter().map(|one| one.commit(None))).await;
     assert!(commits.iter().all(Result::is_ok));
     let keyed = client.with_idempotency_key("order-17").unwrap();
@@ -248,7 +248,7 @@ async fn renewal_continues_through_an_outage_and_stops_when_it_is_rejected_or_th
         reserved.unwrap().reservation.unwrap()
     };
     reserve_for("committed", 1).await.commit(None).await.unwrap();
-    reserve_for("queued", 1).await.into_id();
+    reserve_for("queued", 1).await.into_id().unwrap();
     let disabled = Client::builder([&node.endpoint]).renew_reservations(false).build().unwrap();
     let _running = [
         disabled.reservation("disabled").confirm().await.unwrap(),
@@ -296,19 +296,6 @@ fn commit_in_flight_at_runtime_shutdown_is_logged_as_possibly_billed() {
         wait_for("the commit is sent", async || !node.requests().is_empty()).await;
     });
     assert_eq!(unbilled.find("unanswered")[0]["mayBeBilled"], true);
-}
-
-#[tokio::test]
-async fn commit_by_id_fails_for_a_reservation_that_the_fallback_made() {
-    let unbilled = Unbilled::capture();
-    let (node, client) = start(|_, _| None).await;
-    let error = client.reservation("local").commit(Cost::from([("frames", 7)])).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Argument);
-    assert_eq!(unbilled.find("frames")[0]["reason"], error.to_string());
-    let reservation = client.reservation("local");
-    reservation.extend(LONG).await.unwrap();
-    reservation.release().await.unwrap();
-    assert!(node.requests().is_empty());
 }
 
 #[tokio::test]

@@ -126,9 +126,9 @@ impl<'a> Caller<'a> {
     }
 
     fn store(&mut self, name: &str, reservation: Reservation) {
-        self.ids.insert(name.to_owned(), reservation.id().to_owned());
+        self.ids.insert(name.to_owned(), reservation.id().unwrap().to_owned());
         if self.queued.contains(&name) {
-            reservation.into_id();
+            reservation.into_id().unwrap();
         } else {
             self.reservations.insert(name.to_owned(), reservation);
         }

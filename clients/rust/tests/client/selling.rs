@@ -54,7 +54,10 @@ impl Customer {
 async fn create_job(client: &Client) -> Result<String, Reason> {
     let check = Check::new("acme", "transcripts").cost([("credits", JOB_ESTIMATE)]);
     let reserved = client.reserve(check, Duration::from_hours(1), OnExpiry::Release).await.unwrap();
-    reserved.reservation.map(|one| one.into_id()).ok_or_else(|| reserved.decision.reason.unwrap())
+    reserved
+        .reservation
+        .map(|one| one.into_id().unwrap())
+        .ok_or_else(|| reserved.decision.reason.unwrap())
 }
 
 /// Runs a job as a queue does: again and again, until it is billed.

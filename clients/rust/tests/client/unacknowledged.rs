@@ -87,7 +87,7 @@ async fn usage_allowed_by_the_fallback_is_billed_unless_its_reservation_was_char
     let reports = node.requests().into_iter().filter(|one| one.path == "/charge/batch");
     let charges = reports.flat_map(|one| one.items("charges"));
     assert_eq!(charges.map(|one| one["cost"].as_u64().unwrap()).sum::<u64>(), 321);
-    assert_eq!(unbilled.find("expired and lost").last().unwrap()["unreported"]["cost"], 4_000);
+    assert_eq!(unbilled.find("expired and lost").last().unwrap()["subject"]["cost"], 4_000);
 }
 
 #[tokio::test]
@@ -100,10 +100,8 @@ async fn unreleased_reservation_and_its_cost_are_logged_when_its_idempotency_key
     reserved.unwrap().reservation.unwrap().commit(Cost::All(700)).await.unwrap();
     wait_for("both are logged", async || unbilled.find("lost for good").len() == 2).await;
     let lines = unbilled.find("lost for good");
-    assert_eq!(
-        (&lines[1]["mayBeBilled"], &lines[1]["unreported"]["cost"]),
-        (&json!(true), &json!(700))
-    );
+    assert_eq!(lines[1]["warning"], "tallykeep: gave up a charge, which may be billed already");
+    assert_eq!(lines[1]["subject"]["cost"], 700);
     assert_eq!(node.requests().len(), 1);
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, Once};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// The logger of this process. Tests share it, so each must select its own lines.
 pub(crate) struct Unbilled(Mutex<Vec<String>>);
@@ -16,7 +16,7 @@ impl Unbilled {
         &LOGGER
     }
 
-    /// Returns the lines that contain `text`.
+    /// Returns the lines that contain `text`. A warning of a doubtful bill is split into `warning` and `subject`.
     pub(crate) fn find(&self, text: &str) -> Vec<Value> {
         let lines = self.0.lock().unwrap();
         let found = lines.iter().filter(|line| line.contains(text));
@@ -31,7 +31,16 @@ impl log::Log for Unbilled {
 
     fn log(&self, record: &log::Record<'_>) {
         let line = record.args().to_string();
-        if line.starts_with("tallykeep: ") {
+        if let Some((warning, subject)) = line.split_once(": {")
+            && warning.starts_with("tallykeep: ")
+            && warning.contains("may be billed")
+        {
+            let subject: Value = serde_json::from_str(&format!("{{{subject}")).unwrap();
+            self.0
+                .lock()
+                .unwrap()
+                .push(json!({"warning": warning, "subject": subject}).to_string());
+        } else if line.starts_with("tallykeep: ") {
             // `pending.rs` tests the lines about pending work.
         } else if self.enabled(record.metadata()) {
             self.0.lock().unwrap().push(line);

@@ -173,7 +173,7 @@ async fn settlement_ends_the_sleep_of_the_first_caller() {
             false => drop(held),
         }
         wait_for("the caller is allowed", async || waiting.is_finished()).await;
-        assert_eq!(waiting.await.unwrap().into_id(), "r-1");
+        assert_eq!(waiting.await.unwrap().into_id().unwrap(), "r-1");
     }
 }
 
