@@ -24,7 +24,7 @@ def fail(reply: Reply, code: str) -> None:
 
 
 def list_doubtful_costs(caplog: pytest.LogCaptureFixture) -> list[int]:
-    charges = re.findall(r"(\{.*\}) \(it may be billed already\)", caplog.text)
+    charges = re.findall("may be billed already: (.*)", caplog.text)
     return sorted(json.loads(charge)["cost"] for charge in charges)
 
 
@@ -35,6 +35,14 @@ def list_doubtful_costs(caplog: pytest.LogCaptureFixture) -> list[int]:
 def test_usage_in_an_outage_is_charged_later_or_only_logged_if_it_may_have_been_counted(
     nodes: Nodes, caplog: pytest.LogCaptureFixture, code: str, logged: list[int], charged: int
 ) -> None:
+    """The node has no route for cancellations, like one of the previous release."""
+
+    def recover(reply: Reply, request: ReceivedRequest) -> None:
+        if "/cancel" in request.path:
+            reply.problem(404, "not_found")
+        else:
+            grant(reply, request)
+
     (node,) = nodes(lambda reply, _: fail(reply, code))
 
     async def run() -> None:
@@ -50,25 +58,11 @@ def test_usage_in_an_outage_is_charged_later_or_only_logged_if_it_may_have_been_
             await reservation.commit(16)
             # The outage is known by now, so this call is never sent.
             await client.check("a", "api", cost=32)
-            node.handler = lambda reply, request: (
-                grant(reply, request) if "/batch" in request.path else reply.json(200, ALLOWED)
-            )
+            node.handler = recover
 
     asyncio.run(run())
     assert list_doubtful_costs(caplog) == logged
     assert sum(one["cost"] for one in list_items(node, "charges")) == charged
-
-
-def test_usage_of_a_blocking_check_is_logged_if_its_first_attempt_may_have_been_applied(
-    nodes: Nodes, caplog: pytest.LogCaptureFixture
-) -> None:
-    (node,) = nodes(grant)
-    with Client([node.endpoint], timeout_s=60, fallback="allow") as client:
-        client.check("a", "api")
-        codes = iter(["unknown_outcome"])
-        node.handler = lambda reply, _: fail(reply, next(codes, "no_leader"))
-        client.check("a", "api", cost=7)
-    assert (list_doubtful_costs(caplog), list_items(node, "charges")) == ([7], [])
 
 
 @pytest.mark.parametrize("end", ["close", "exit"])

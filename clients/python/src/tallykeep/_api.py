@@ -117,6 +117,8 @@ class Request(Generic[Result]):
     settles: bool = False
     """Whether to retry until the deadline, even if all nodes refuse the connection."""
     stream: bool = False
+    calls: Sequence[ValidCheck | Atomic] = ()
+    """The calls in a ``POST /check/batch``, in the order of their results."""
     in_doubt: bool = False
     """Whether an attempt may have been applied, although it returned no result."""
     is_flood: bool = False
@@ -189,14 +191,22 @@ class Settlement:
         return True
 
 
+class Cancellation(NamedTuple):
+    """The result of cancelling a check or an atomic batch."""
+
+    is_found: bool
+    """False if the idempotency key has no decision: the check never arrived, or the key expired."""
+    unrefunded: int
+
+
 Reserved = tuple[Decision, str | None]
 """A decision, and the id of the reservation if one was made."""
 
 
 def check_batch(cache: Cache, items: list[ValidCheck], key: str | None) -> BatchRequest[Decision]:
     """Builds a ``POST /check/batch`` of independent checks."""
-    read = _read_batch(items, _parse_decision, cache)
-    return Request("/check/batch", read, b"{%s}" % _encode_checks(items), _encode_key(key))
+    read, body = _read_batch(items, _parse_decision, cache), b"{%s}" % _encode_checks(items)
+    return Request("/check/batch", read, body, _encode_key(key), calls=items)
 
 
 def check_all(checks: list[ValidCheck]) -> Atomic:
@@ -204,16 +214,24 @@ def check_all(checks: list[ValidCheck]) -> Atomic:
     return Atomic(checks, b'{%s,"atomic":true}' % _encode_checks(checks))
 
 
-def check_atomically(cache: Cache, atomic: Atomic, key: str | None) -> Request[Decision]:
-    """Builds an atomic ``POST /check/batch``."""
+def check_atomically(cache: Cache, atomic: Atomic, key: str | None) -> BatchRequest[Decision]:
+    """Builds an atomic ``POST /check/batch``, which has one result."""
 
-    def read(response: Response) -> Decision:
+    def read(response: Response) -> list[Decision | TallykeepError]:
         fields = _parse_object(response)
         decision = _read_decision(response, fields)
         cache(_pair_results(atomic, decision), fields.get("policies") or [])
-        return decision
+        return [decision]
 
-    return Request("/check/batch", read, atomic.json, _encode_key(key))
+    return Request("/check/batch", read, atomic.json, _encode_key(key), calls=[atomic])
+
+
+def cancel(sent: BatchRequest[Decision], positions: list[int]) -> BatchRequest[Cancellation]:
+    """Builds the cancellation of some calls. It repeats the body, key and token of ``sent``."""
+    path = "/check/batch/cancel"
+    if not isinstance(sent.calls[0], Atomic):
+        path += f"?items={','.join(map(str, positions))}"
+    return Request(path, _read_batch(positions, _parse_cancellation), tail=sent.tail)
 
 
 def _read_decision(response: Response, fields: Json) -> Decision:
@@ -596,6 +614,12 @@ def _pair_results(atomic: Atomic, decision: Decision) -> Iterable[tuple[ValidChe
 
 def _parse_text(name: str, item: Json) -> str | None:
     return item[name] if item.get("status") == 200 and isinstance(item.get(name), str) else None
+
+
+def _parse_cancellation(item: Json) -> Cancellation | None:
+    if item.get("status") != 200 or not isinstance(item.get("found"), bool):
+        return None
+    return Cancellation(item["found"], item.get("unrefunded", 0))
 
 
 def _item_error(response: Response, item: Mapping[str, Any]) -> TallykeepError:

@@ -114,6 +114,16 @@ class Fallback:
         )
         log.add(f"{reason} ({effect})")
 
+    def may_bill(self, check: ValidCheck) -> bool:
+        """Returns false if the cluster is known to bill nothing for a check."""
+        if check.config is not None:
+            return False
+        with self._lock:
+            policy = self._policies.find_limits(check.type)
+        if isinstance(check.cost, dict):
+            return any(map(check.cost.get, check.cost if policy is None else _list_metered(policy)))
+        return bool(check.cost and (policy is None or _list_metered(policy)))
+
     def decide(
         self,
         checks: Sequence[ValidCheck],

@@ -2,21 +2,20 @@
 
 import asyncio
 import atexit
-import json
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from concurrent.futures import Future
 from itertools import islice
-from typing import Any, TypeGuard
+from typing import Any
 from weakref import WeakSet
 
 from . import _api, _clock, _loop
-from ._api import BatchRequest, Json, Request, Reserved, Settlement
+from ._api import BatchRequest, Json, Request, Settlement
 from ._checks import Cost, ValidCheck
 from ._entry import to_json
 from ._nodes import KEY_TTL_MARGIN_S
 from ._pending import PendingLog
 from ._throttled_log import ThrottledLog
+from ._unacknowledged import Unacknowledged, is_in_doubt
 from .errors import OutageError, RequestError, TallykeepError
 
 logger = logging.getLogger("tallykeep.usage")
@@ -30,8 +29,9 @@ RESEND_PAUSE_S = 1.0
 MARK_S = 2.0
 SUMS_MAX = 100_000
 SETTLEMENTS_MAX = 100_000
-UNACKNOWLEDGED_BATCHES_MAX = 100
-# How long a batch of reservations is resent after its deadline. The rest of its key's lifetime
+# Each atomic check is a batch, and an outage can leave hundreds of them in doubt.
+UNACKNOWLEDGED_BATCHES_MAX = 1_000
+# How long after its deadline the client tries to undo a batch. The rest of its key's lifetime
 # covers a slow node and clock skew.
 UNACKNOWLEDGED_RESEND_S = KEY_TTL_MARGIN_S - 10
 # This many charges or settlements fit into a request, even with the longest names.
@@ -39,8 +39,6 @@ BATCH_MAX = 250
 
 Execute = Callable[..., Awaitable[Any]]
 OnSettled = Callable[[Settlement], None]
-# An item of `POST /reserve/batch`, and its future from `release_unacknowledged_batch`.
-UnacknowledgedReservation = tuple[Json, Future[None]]
 
 
 async def resend(
@@ -112,7 +110,7 @@ def log_late_cost(reservation_id: str, cost: object) -> None:
 def log_unsettled(settlement: Settlement, reason: object) -> None:
     """Logs what is known of a failed settlement, and then its item for ``POST /settle/batch``."""
     item, known = settlement.json.decode(), _describe_reserved(settlement.checks)
-    doubt = " (it may be billed already)" if settlement.in_doubt or _is_in_doubt(reason) else ""
+    doubt = " (it may be billed already)" if settlement.in_doubt or is_in_doubt(reason) else ""
     rejected = _describe_rejected(settlement)
     logger.error("could not settle %s%s: %s%s%s", item, known, reason, doubt, rejected)
     logger.error("%s", item)
@@ -143,16 +141,9 @@ def _add_costs(old: Any, new: Any) -> Any:
     return {name: old[name] + new[name] for name in new} if isinstance(new, dict) else old + new
 
 
-def has_expired(result: object) -> TypeGuard[RequestError]:
-    """Returns true if a response was lost, and its reservation ended before the retry."""
-    return isinstance(result, RequestError) and result.code == "reservation_expired"
-
-
-def _abandon_reservations(reservations: list[UnacknowledgedReservation], reason: object) -> None:
-    message = "could not release the reservation %s, which the cluster may have made: %s"
-    for item, released in reservations:
-        logger.error(message, to_json(item).decode(), reason)
-        released.cancel()
+def _abandon(calls: Sequence[Unacknowledged], reason: object) -> None:
+    for call in calls:
+        call.abandon(reason)
 
 
 async def is_superseded(execute: Execute, settlement: Settlement, outcome: object) -> bool:
@@ -168,14 +159,10 @@ async def is_superseded(execute: Execute, settlement: Settlement, outcome: objec
         return False
 
 
-def _is_in_doubt(outcome: object) -> bool:
-    return isinstance(outcome, TallykeepError) and outcome._in_doubt
-
-
 # All work is done on the background loop. So it needs no lock, outlives the application's event
 # loops, and does not keep the process alive.
 class Reports:
-    """The charges and settlements that one client has yet to deliver."""
+    """The charges, settlements and cancellations that one client has yet to deliver."""
 
     def __init__(self, execute: Execute, on_settled: OnSettled, timeout_s: float) -> None:
         self._execute = execute
@@ -191,8 +178,8 @@ class Reports:
         # The sums that are being sent, and so may be billed already.
         self._sending: list[dict[str, Any]] = []
         self._settling: dict[str, Settlement] = {}
-        # The reservations of each batch that is in doubt, by the serialized request.
-        self._unacknowledged: dict[bytes, list[UnacknowledgedReservation]] = {}
+        # The calls of each batch that is in doubt, by the serialized request.
+        self._unacknowledged: dict[bytes, Sequence[Unacknowledged]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_draining = self._is_settling = self._is_closing = False
         self._log = ThrottledLog(logger, "charges that were not reported")
@@ -218,7 +205,7 @@ class Reports:
         """Sends a commit or release in the background, and logs it if that fails. ``error`` is the
         outcome of the caller's own attempt.
         """
-        settlement.in_doubt |= _is_in_doubt(error)
+        settlement.in_doubt |= is_in_doubt(error)
         queued = self._settling.get(settlement.id)
         if queued is not None and (
             queued.json == settlement.json or (queued.ends_job_run and settlement.ends_job_run)
@@ -236,42 +223,19 @@ class Reports:
             self.loop.call_soon_threadsafe(self._start_settling)
             _pending_commits.write()
 
-    def release_unacknowledged_batch(
-        self, request: BatchRequest[Reserved], deadline_s: float
-    ) -> list[Future[None]]:
-        """Resends a batch of reservations that is in doubt, to learn their ids and release them.
-        Returns a future for each, which is cancelled if the cluster may still bill it.
-        """
-        items = json.loads(request.body)["reservations"]
-        reservations = [(item, Future[None]()) for item in items]
+    def undo(
+        self, request: BatchRequest[Any], calls: Sequence[Unacknowledged], end_s: float
+    ) -> None:
+        """Sends ``request`` until it has a result for each of ``calls``, or until ``end_s``."""
         if len(self._unacknowledged) >= UNACKNOWLEDGED_BATCHES_MAX:
-            _abandon_reservations(reservations, "too many reservations are in doubt")
+            _abandon(calls, "too many calls are in doubt")
         else:
             self.loop = _loop.start()
-            self._unacknowledged[request.tail] = reservations
-            work = self._resend_and_release(request, deadline_s + UNACKNOWLEDGED_RESEND_S)
-            self.loop.call_soon_threadsafe(self._spawn, work)
-        return [released for _, released in reservations]
-
-    def release_unacknowledged(
-        self, reservation: UnacknowledgedReservation, result: Reserved | Exception
-    ) -> None:
-        """Releases the reservation that the result of a retry names, and ends its future."""
-        item, released = reservation
-        id = result[1] if isinstance(result, tuple) else None
-        if has_expired(result):
-            id = result._expired_reservation
-        # The cluster names no reservation whose record it has dropped. That charge is final.
-        is_charged = has_expired(result) and item["onExpiry"] == "charge"
-        if id is not None:
-            self.settle(Settlement(id, "release"))
-        elif is_charged or _is_in_doubt(result):
-            _abandon_reservations([reservation], result)
-            return
-        released.set_result(None)
+            self._unacknowledged[request.tail] = calls
+            self.loop.call_soon_threadsafe(self._spawn, self._resend_and_resolve(request, end_s))
 
     def log_undelivered(self) -> None:
-        """Logs the charges and settlements that are still queued when the program exits."""
+        """Logs the work that is still queued when the program exits."""
         reason = "the program exited before the cluster responded"
         for charge in self._sending:
             self._give_up(charge, reason, in_doubt=True)
@@ -282,8 +246,8 @@ class Reports:
             settlement.in_doubt = True
             log_unsettled(settlement, reason)
             _pending_commits.unmark((self, settlement.id))
-        for reservations in list(self._unacknowledged.values()):
-            _abandon_reservations(reservations, reason)
+        for calls in list(self._unacknowledged.values()):
+            _abandon(calls, reason)
         _pending_charges.unmark(self)
         _pending_charges.write()
         _pending_commits.write()
@@ -291,7 +255,7 @@ class Reports:
     async def close(self) -> None:
         """Makes a last attempt, and logs what remains. Must run on ``loop`` if that is set."""
         self._is_closing = True
-        # Releasing an unacknowledged reservation starts further tasks.
+        # Undoing an unacknowledged call starts further tasks.
         while self._tasks:
             await asyncio.wait(self._tasks)
 
@@ -374,9 +338,9 @@ class Reports:
                 logger.error(message, _encode_charge(charge).decode(), estimate, result)
                 self._add(charge | {"cost": estimate, "estimate": 0, "unmarked": estimate})
             elif isinstance(result, Exception):
-                self._give_up(charge, result, in_doubt=request.in_doubt or _is_in_doubt(result))
+                self._give_up(charge, result, in_doubt=request.in_doubt or is_in_doubt(result))
 
-    async def _resend_and_release(self, request: BatchRequest[Reserved], end_s: float) -> None:
+    async def _resend_and_resolve(self, request: BatchRequest[Any], end_s: float) -> None:
         is_last = False
 
         async def execute(request: Request[Any]) -> Any:
@@ -390,11 +354,10 @@ class Reports:
         try:
             results = await resend(execute, request, _clock.monotonic(), lambda _: not is_last)
         except (RuntimeError, TallykeepError) as error:
-            _abandon_reservations(self._unacknowledged.pop(request.tail), error)
+            _abandon(self._unacknowledged.pop(request.tail), error)
             return
-        reservations = self._unacknowledged.pop(request.tail)
-        for reservation, result in zip(reservations, results, strict=True):
-            self.release_unacknowledged(reservation, result)
+        for call, result in zip(self._unacknowledged.pop(request.tail), results, strict=True):
+            call.resolve(result)
 
     def _start_settling(self) -> None:
         if not self._is_settling:
@@ -430,12 +393,9 @@ class Reports:
         self._is_settling = False
 
     def _give_up(self, charge: Json, reason: object, *, in_doubt: bool = False) -> None:
-        line = _encode_charge(charge).decode()
-        if in_doubt:
-            logger.error("could not report %s (it may be billed already): %s", line, reason)
-        else:
-            self._log.add(str(reason))
-            logger.error("%s", line)
+        self._log.add(str(reason))
+        warning = "tallykeep: gave up a charge, which may be billed already: " if in_doubt else ""
+        logger.error("%s%s", warning, _encode_charge(charge).decode())
 
 
 _instances: WeakSet[Reports] = WeakSet()

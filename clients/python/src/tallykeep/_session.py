@@ -14,16 +14,23 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-from . import _api, _batches, _clock, _loop
+from . import _api, _batches, _clock, _loop, _reports
 from ._api import Atomic, BatchRequest, Request, Reserved, Result, Settlement
 from ._backlog import LANES, ORDINARY, SOME_IDENTIFIERS, Backlog
 from ._batches import Batches, copy_error
 from ._checks import ValidCheck, log_invalid_cost
-from ._fallback import Fallback, Held, deny
+from ._fallback import Fallback, Held, deny, read_clock
 from ._http import Response
 from ._nodes import Nodes
-from ._reports import Reports, has_expired, is_superseded, send_settlements
+from ._reports import Reports, is_superseded, send_settlements
 from ._settings import Settings, validate_wait
+from ._unacknowledged import (
+    UnacknowledgedCheck,
+    UnacknowledgedError,
+    UnacknowledgedReservation,
+    has_expired,
+    is_in_doubt,
+)
 from ._waiting import Decided, WaitQueue, wait_for_turn, wake
 from .errors import OutageError, RequestError, TallykeepError
 from .results import Decision
@@ -36,24 +43,12 @@ PROBE_PAUSE_S = 0.1
 INVALID_COST_CODES = ("cost_exceeds_limit", "unknown_limit")
 
 
-class _UnacknowledgedError(OutageError):
-    """A reservation got no decision. If the cluster has made it, it is released later."""
-
-    released: Future[None]
-
-
-def _build_unacknowledged_error(cause: object, released: Future[None]) -> _UnacknowledgedError:
-    error = _UnacknowledgedError(str(cause))
-    error.released = released
-    return error
-
-
 class _LoopState:
     """A session's connections and batches on one event loop."""
 
     def __init__(self, session: Session, loop: asyncio.AbstractEventLoop) -> None:
         cache, timeout_s = session.fallback.cache_policies, session.timeout_s
-        decide, execute = session._decide, session.execute
+        decide, execute = session._decide_checks, session.execute
         check, reserve = partial(_api.check_batch, cache), partial(_api.reserve_batch, cache)
         self.nodes = Nodes(session.settings, loop)
         self.checks = [Batches(check, decide, timeout_s, loop) for _ in LANES]
@@ -185,7 +180,7 @@ class Session:
         lane: int,
     ) -> Decision:
         try:
-            results = await self._decide(request, deadline_s, lane)
+            results = await self._decide_checks(request, deadline_s, lane)
         except TallykeepError as error:
             results = [error]
         return self._to_decision(check, results[0])
@@ -208,7 +203,10 @@ class Session:
             if atomic.ttl_ms is not None:
                 return await state.reservations[lane].call(atomic, len(atomic.json), key)
             request = _api.check_atomically(self.fallback.cache_policies, atomic, key)
-            return await self._decide(request, None, lane), None
+            (result,) = await self._decide_checks(request, None, lane)
+            if isinstance(result, Exception):
+                raise result
+            return result, None
         except TallykeepError as error:
             return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
         finally:
@@ -316,6 +314,38 @@ class Session:
         self._outage, self._decided_s = None, _clock.monotonic()
         return request.read(response)
 
+    async def _decide_checks(
+        self, request: BatchRequest[Decision], deadline_s: float | None, lane: int = ORDINARY
+    ) -> list[Decision | TallykeepError]:
+        """Like :meth:`_decide`, but cancels the checks without a decision that may be billed."""
+        made_s = _clock.monotonic() if deadline_s is None else deadline_s - self.timeout_s
+        try:
+            results = await self._decide(request, deadline_s, lane)
+        except OutageError as error:
+            results = [error] * len(request.calls)
+        # A caller who has chosen the key may repeat it to get the decision.
+        if request.key is None and any(map(is_in_doubt, results)):
+            self._cancel_checks(request, results, made_s)
+        return results
+
+    def _cancel_checks(
+        self,
+        request: BatchRequest[Decision],
+        results: list[Decision | TallykeepError],
+        made_s: float,
+    ) -> None:
+        """Starts to cancel the calls that may be billed, and replaces their results."""
+        time_ms = int(made_s * 1000) + read_clock()[1]
+        end_s = made_s + self.timeout_s + _reports.UNACKNOWLEDGED_RESEND_S
+        cancelled: dict[int, UnacknowledgedCheck] = {}
+        for position, (call, result) in enumerate(zip(request.calls, results, strict=True)):
+            checks = call.checks if isinstance(call, Atomic) else [call]
+            if is_in_doubt(result) and (billable := [*filter(self.fallback.may_bill, checks)]):
+                cancelled[position] = UnacknowledgedCheck(billable, time_ms, end_s)
+                results[position] = cancelled[position].build_error(result)
+        if cancelled:
+            self.reports.undo(_api.cancel(request, [*cancelled]), [*cancelled.values()], end_s)
+
     async def _reserve(
         self, lane: int, request: BatchRequest[Reserved], deadline_s: float | None
     ) -> Sequence[Reserved | Exception]:
@@ -329,15 +359,21 @@ class Session:
         except OutageError as error:
             if not request.in_doubt:
                 raise
-            futures = self.reports.release_unacknowledged_batch(request, deadline_s)
-            return [_build_unacknowledged_error(error, released) for released in futures]
+            calls = self._list_unacknowledged(request)
+            self.reports.undo(request, calls, deadline_s + _reports.UNACKNOWLEDGED_RESEND_S)
+            return [call.build_error(error) for call in calls]
         expired = [index for index, result in enumerate(results) if has_expired(result)]
-        items = json.loads(request.body)["reservations"] if expired else []
+        calls = self._list_unacknowledged(request) if expired else []
         for index in expired:
-            released = Future[None]()
-            self.reports.release_unacknowledged((items[index], released), results[index])
-            results[index] = _build_unacknowledged_error(results[index], released)
+            calls[index].resolve(results[index])
+            results[index] = calls[index].build_error(results[index])
         return results
+
+    def _list_unacknowledged(
+        self, request: BatchRequest[Reserved]
+    ) -> list[UnacknowledgedReservation]:
+        items = json.loads(request.body)["reservations"]
+        return [UnacknowledgedReservation(item, self.reports.settle) for item in items]
 
     def _to_decision(self, check: ValidCheck, outcome: Decision | Exception) -> Decision:
         if isinstance(outcome, Decision):
@@ -362,14 +398,18 @@ class Session:
         """Decides checks whose request failed. Raises programming and configuration errors."""
         if isinstance(error, OutageError):
             # The cluster may bill a check, or a reservation that is charged on expiry. Its usage is
-            # then only logged, unless its unacknowledged reservation is released.
-            released = None
-            if on_expiry == "charge" and isinstance(error, _UnacknowledgedError):
-                released = error.released
+            # then only logged, unless the client undoes the call.
+            call = error.call if isinstance(error, UnacknowledgedError) else None
+            undone = None
+            if on_expiry == "charge" and call is not None:
+                undone = call.undone
             elif on_expiry == "charge" and error._in_doubt:
-                released = Future[None]()
-                released.cancel()
-            return self.fallback.decide(checks, ttl_ms, error, released)
+                undone = Future[None]()
+                undone.cancel()
+            decision, held = self.fallback.decide(checks, ttl_ms, error, undone)
+            if isinstance(call, UnacknowledgedCheck) and not decision.allowed:
+                call.record_denial()
+            return decision, held
         if isinstance(error, RequestError) and error.code in INVALID_COST_CODES:
             log_invalid_cost(checks, error)
             return deny("rate_limited", len(checks)), None
