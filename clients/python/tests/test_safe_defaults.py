@@ -83,23 +83,61 @@ def test_outage_denies_own_limits_under_a_metered_policy_unless_the_fallback_is_
         assert call("a", "free", **LIMIT)
 
 
-def test_only_a_plain_check_with_its_own_limits_and_a_type_is_strict(
-    connect: Connect, nodes: Nodes
-) -> None:
+def test_only_a_plain_check_with_its_own_limits_is_strict(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(grant)
     client = connect([node.endpoint], timeout_s=60)
     client.check("a", "t", **LIMIT)
     client.check("a", "t", **LIMIT, idempotency_key="k")
-    assert [check.get("strict") for check in list_items(node, "checks")] == [True, True]
+    client.check("a", **LIMIT, cost=0)
+    assert [check.get("strict") for check in list_items(node, "checks")] == [True] * 3
     node.requests.clear()
     client.check("a", "t")
-    client.check("a", **LIMIT)
     client.charge("a", "t", **LIMIT)
     client.reserve("a", "t", **LIMIT)
     node.handler = FAULTS["disk"]
     client.check_all([Check("a", "t", **LIMIT)])
-    assert len(node.requests) == 5
+    assert len(node.requests) == 4
     assert not any(b"strict" in request.body for request in node.requests)
+
+
+@pytest.mark.parametrize("type", ["api", None])
+@pytest.mark.parametrize("decider", ["cluster", "fallback"])
+def test_burst_limit_does_not_erase_an_hourly_limit_of_the_same_type(
+    connect: Connect, cluster: InstalledCluster, decider: str, type: str | None
+) -> None:
+    client = connect(cluster.url if decider == "cluster" else [dead_endpoint()], timeout_s=30)
+    name, allowed = unique_name(), 0
+    for _ in range(8):
+        assert client.check(name, type, requests=100, window_ms=1)
+        allowed += client.check(name, type, requests=5, window_ms=HOUR_MS).allowed
+    assert allowed == 5
+    assert client.check(name, type, requests=5, window_ms=2 * HOUR_MS, cost=0).remaining == 5
+
+
+def test_refund_that_would_lower_a_bill_needs_the_scope_billing(
+    connect: Connect, cluster: InstalledCluster
+) -> None:
+    type = unique_name()
+    put_policy(cluster, type, {"limits": [RATE, HARD]})
+    client = connect(cluster.url, timeout_s=30)
+    client.check("a", type, cost=8)
+    for amount in (5, {"hard": 5}):
+        with pytest.raises(RequestError) as raised:
+            client.refund("a", type, amount=amount)
+        assert (raised.value.status, raised.value.code) == (403, "scope_missing")
+    assert client.refund("a", type, amount={"rate": 3})["refunded"] == 3
+    assert [one.remaining for one in client.check("a", type, cost=0).limits] == [35, 992]
+
+
+def test_options_in_a_positional_dictionary_are_rejected(connect: Connect) -> None:
+    client, options = connect([dead_endpoint()]), {"idempotency_key": "k"}
+    for name in ("check", "charge", "refund", "reserve", "reset", "log", "query_usage"):
+        for arguments in (("a", options), ("a", "t", options)):
+            with pytest.raises((TypeError, ValueError)):
+                getattr(client, name)(*arguments)
+    for name in ("check_all", "reserve_all"):
+        with pytest.raises(TypeError):
+            getattr(client, name)([Check("a", "t")], options)
 
 
 def test_own_limits_under_a_metered_policy_raise_and_unreserved_usage_is_billed(

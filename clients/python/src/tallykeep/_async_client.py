@@ -144,7 +144,7 @@ class AsyncClient:
             identifier: the client whose request is counted. It may be untrusted input: if it is
                 empty, over 512 bytes, contains control characters or is not a string, it is counted
                 under a derived name, such as ``"7"`` for 7 and ``"-"`` for None.
-            type: a name that you choose, 1 to 512 bytes. Limits of the same type share a counter.
+            type: a name that you choose, 1 to 512 bytes. Each window has a counter of its own.
             requests: number of requests allowed per window: 0 to 2^53-1. If this, ``window_ms`` and
                 ``limits`` are omitted, the cluster's policy for ``type`` applies
                 (``tallykeep policy``).
@@ -224,7 +224,8 @@ class AsyncClient:
         idempotency_key: str | None = None,
     ) -> Json:
         """Refunds requests that :meth:`check` or :meth:`charge` counted, but never more than were
-        counted. Windows do not change. Metered limits need the scope ``billing``.
+        counted. Windows do not change. Without the scope ``billing``, a refund that would lower a
+        bill changes nothing, and raises a RequestError: name only the unmetered limits then.
 
         Returns the response of ``POST /refund``. ``refunded`` is the number of refunded requests,
         or the largest such number if there are several limits. If metered limits were refunded,

@@ -66,7 +66,7 @@ def validate_check(
     is_strict: bool = False,
 ) -> ValidCheck:
     """Validates the arguments of :meth:`AsyncClient.check`. ``is_strict`` is for a plain check,
-    whose own limits the cluster would otherwise accept under a metered policy.
+    which the cluster would otherwise count as the Durable Objects guide does.
     """
     frozen = None if limits is None else _to_tuple("limits", limits, Limit, LIMITS_MAX)
     config, fields = _encode_limits(type, requests, window_ms, frozen)
@@ -81,7 +81,7 @@ def validate_check(
         fields += b',"cost":%s' % to_json(cost)
     elif cost != 1:
         fields += b',"cost":%d' % cost
-    if is_strict and config is not None and type is not None:
+    if is_strict and config is not None:
         fields += b',"strict":true'
     json = b'{"identifier":%s%s}' % (encode_basestring(identifier).encode(), fields)
     return ValidCheck(identifier, type, config, cost, json)
