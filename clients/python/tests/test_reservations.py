@@ -19,8 +19,8 @@ from tallykeep import (
     AsyncReservation,
     Client,
     Limit,
+    OutageError,
     RequestError,
-    ReservationError,
     TallykeepError,
     _batches,
     _reports,
@@ -112,20 +112,20 @@ def test_each_rejected_commit_at_the_end_of_a_with_block_is_logged_instead_of_ra
     ]
 
 
-def test_commit_by_id_fails_for_a_reservation_that_the_fallback_made(
-    connect: Connect, nodes: Nodes
-) -> None:
-    (node,) = nodes(grant)
-    client = connect([node.endpoint])
-    with pytest.raises(ValueError, match="during an outage"):
-        client.reservation("local").commit(5)
-    reservation = client.reservation("local")
-    with pytest.raises(ReservationError, match="during an outage") as raised, reservation:
-        pytest.fail("the work ran")
-    assert raised.value.reason == "unknown"
-    reservation.extend(1_000)
-    reservation.release()
-    assert node.requests == []
+def test_reservation_of_the_fallback_has_no_id_to_queue_but_is_billed(nodes: Nodes) -> None:
+    (node,) = nodes(lambda reply, _: reply.problem(503, "no_leader", {"Retry-After": "600"}))
+    with Client([node.endpoint], timeout_s=60, fallback="allow") as client:
+        _, reservation = client.reserve("a", "llm", cost=9)
+        assert reservation is not None
+        with pytest.raises(OutageError, match="no id") as raised:
+            _ = reservation.id
+        assert raised.value.retryable
+        node.handler = grant
+        with reservation:
+            reservation.extend(1_000)
+            reservation.record(5)
+    assert [one["cost"] for one in list_items(node, "charges")] == [5]
+    assert list_settled(node) == []
 
 
 @pytest.mark.parametrize("code", ["no_leader", "unknown_outcome"])

@@ -69,8 +69,12 @@ class Reservation:
 
     def __init__(self, inner: AsyncReservation) -> None:
         """Internal. Use :meth:`Client.reserve` to create a reservation."""
-        self.id = inner.id
         self._inner = inner
+
+    @property
+    def id(self) -> str:
+        """The id, or an OutageError. See :attr:`tallykeep.AsyncReservation.id`."""
+        return self._inner.id
 
     commit = _blocking(AsyncReservation.commit, is_cancellable=False)
     release = _blocking(AsyncReservation.release, is_cancellable=False)

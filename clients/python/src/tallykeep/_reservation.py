@@ -16,15 +16,11 @@ from ._options import check_all_options
 from ._renewal import Renewal
 from ._reports import log_late_cost, log_rejected_cost, log_unsettled
 from ._session import Session
-from .errors import OutageError, RequestError, ReservationError, TallykeepError
+from .errors import OutageError, RequestError, TallykeepError
 from .results import Duration, RawCost
 
-# The id of every reservation that the fallback allowed. They do not exist in the cluster.
-LOCAL = "local"
-_UNBILLABLE = (
-    "the reservation was allowed during an outage, so only its original object can bill it: "
-    "charge the cost instead"
-)
+# How the log names a reservation that the fallback allowed.
+_NO_ID = "(without an id)"
 
 
 @check_all_options
@@ -50,9 +46,8 @@ class AsyncReservation:
         self, session: Session, reserved: str | Held, checks: Sequence[ValidCheck] = ()
     ) -> None:
         """Internal. Use :meth:`AsyncClient.reserve` to create a reservation."""
-        self.id = reserved if isinstance(reserved, str) else LOCAL
+        self._id = reserved if isinstance(reserved, str) else _NO_ID
         self._held = None if isinstance(reserved, str) else reserved
-        self._is_billable = reserved != LOCAL
         self._session = session
         self._checks = checks
         self._is_from_id = not checks
@@ -64,6 +59,18 @@ class AsyncReservation:
         self._has_logged_late_cost = False
         self._renewal = Renewal(partial(session.renew, reserved))
 
+    @property
+    def id(self) -> str:
+        """The id for :meth:`AsyncClient.reservation`.
+
+        Raises:
+            OutageError: only the fallback has allowed the reservation, so no worker could bill it.
+        """
+        if self._held is not None:
+            message = "the reservation has no id, because the cluster returned no decision"
+            raise OutageError(message, retryable=True)
+        return self._id
+
     def record(self, cost: RawCost) -> None:
         """Notes the total cost so far, in the format of :meth:`commit`. Limits that a mapping omits
         keep their recorded cost. Sends no request. After the commit or release, a cost can no
@@ -73,7 +80,7 @@ class AsyncReservation:
         self._recorded = _merge_costs(self._recorded, round_cost(cost))
         if self._is_settled and not self._has_logged_late_cost:
             self._has_logged_late_cost = True
-            log_late_cost(self.id, self._recorded)
+            log_late_cost(self._id, self._recorded)
 
     async def commit(self, cost: RawCost | None = None) -> None:
         """Sets the real cost. If it is less than the reserved cost, the difference is refunded.
@@ -92,13 +99,10 @@ class AsyncReservation:
                 ``unknown_limit``), or the id is unknown (404 ``unknown_reservation``). An id
                 becomes unknown five minutes after its settlement, so it may be billed already. In
                 a block from an id, another run's earlier commit is not an error.
-            ValueError: the handle was made from the id ``local``, which cannot be billed.
             TallykeepError: see :meth:`AsyncClient.charge`.
         """
         real = _merge_costs(self._recorded, None if cost is None else round_cost(cost))
-        if not self._is_billable:
-            raise ValueError(_UNBILLABLE)
-        commit = Settlement(self.id, "commit", real, checks=self._checks)
+        commit = Settlement(self._id, "commit", real, checks=self._checks)
         commit.ends_job_run = self._is_in_job_run
         try:
             await self._settle(commit)
@@ -110,14 +114,14 @@ class AsyncReservation:
 
     async def release(self) -> None:
         """Refunds everything that was reserved. Errors as for :meth:`commit`."""
-        await self._settle(Settlement(self.id, "release", checks=self._checks))
+        await self._settle(Settlement(self._id, "release", checks=self._checks))
 
     async def extend(self, ttl_ms: Duration) -> None:
         """Sets the reservation to expire ``ttl_ms`` from now: 1 to 86,400,000 (a day). An expired
         reservation cannot be extended. Raises the same errors as :meth:`commit`.
         """
-        request, sent_s = _api.extend(self.id, ttl_ms), _clock.monotonic()
-        if self.id != LOCAL:
+        request, sent_s = _api.extend(self._id, ttl_ms), _clock.monotonic()
+        if self._held is None:
             self._renewal.set_expiry(sent_s, await self._session.execute(request))
 
     def __deepcopy__(self, _: object) -> AsyncReservation:
@@ -134,14 +138,12 @@ class AsyncReservation:
         await self._finish(failed=raised is not None)
 
     async def _begin_job_run(self) -> None:
-        if not self._is_billable:
-            raise ReservationError(_UNBILLABLE, reason="unknown")
         sent_s = _clock.monotonic()
-        left_ms = await confirm(self._session, self.id)
+        left_ms = await confirm(self._session, self._id)
         self._discard_stale_record()
         self._is_in_job_run, self._is_settled = True, False
         self._renewal.stop()
-        self._renewal = Renewal(partial(renew_or_readmit, self._session, self.id))
+        self._renewal = Renewal(partial(renew_or_readmit, self._session, self._id))
         self._renewal.set_expiry(sent_s, left_ms)
 
     def _discard_stale_record(self) -> None:
@@ -187,7 +189,7 @@ class AsyncReservation:
             log_unsettled(commit, error)
 
     def _build_final_commit(self, *, failed: bool) -> Settlement:
-        commit = Settlement(self.id, "commit", self._recorded, failed, self._checks)
+        commit = Settlement(self._id, "commit", self._recorded, failed, self._checks)
         commit.ends_job_run, commit.ends_block = self._is_from_id, True
         return commit
 
@@ -196,9 +198,9 @@ class AsyncReservation:
         renewal_loop = self._renewal.loop
         self._renewal.stop()
         try:
-            if self.id != LOCAL:
+            if self._held is None:
                 await self._session.settle(settlement)
-            elif self._held is not None:
+            else:
                 self._settle_locally(self._held, settlement)
         except TallykeepError as error:
             if error.status == 400 and not isinstance(error, OutageError):

@@ -17,10 +17,13 @@ class BlockingReservation:
     """Runs the calls of an :class:`AsyncReservation` on the loop of its client."""
 
     def __init__(self, client: BlockingClient, reservation: AsyncReservation) -> None:
-        self.id = reservation.id
         self.record = reservation.record
         self._client = client
         self._reservation = reservation
+
+    @property
+    def id(self) -> str:
+        return self._reservation.id
 
     def __getattr__(self, name: str) -> Any:
         call = getattr(self._reservation, name)
