@@ -256,13 +256,14 @@ def test_queued_entries_are_sent_at_process_exit(nodes: Nodes, tmp_path: Path, h
     assert sum(list_batch_sizes(node.requests)) == 2
 
 
+@pytest.mark.parametrize("patch", ["", "import gevent.monkey; gevent.monkey.patch_all()"])
 def test_process_exit_during_an_outage_gives_up_after_the_first_failed_batch(
-    nodes: Nodes, tmp_path: Path
+    nodes: Nodes, tmp_path: Path, patch: str
 ) -> None:
     (node,) = nodes(lambda reply, _: reply.hang())
     file = tmp_path / "program.py"
     file.write_text(
-        "from tallykeep import AuditLog, Client\n"
+        f"{patch}\nfrom tallykeep import AuditLog, Client\n"
         f"audit = AuditLog(Client(['{node.endpoint}'], timeout_s=2))\n"
         "for action in 'abcdefghi': audit.log('t', action)\n"
     )

@@ -257,7 +257,10 @@ class AuditLog:
 
     def _is_urgent(self) -> bool:
         """Returns true if a flush, or the exit of the program, is waiting for the queue."""
-        return self._flushes > 0 or not threading.main_thread().is_alive()
+        # From Python 3.13 on, gevent reports the main thread as alive during the exit. An `atexit`
+        # hook would come too late, because the interpreter first waits for the sending thread.
+        is_exiting = getattr(threading, "_SHUTTING_DOWN", False)
+        return self._flushes > 0 or is_exiting or not threading.main_thread().is_alive()
 
     def _next_batch(self) -> list[_PendingEntry]:
         """Returns the next batch, which is empty if no entry is queued."""
