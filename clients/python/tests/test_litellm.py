@@ -346,6 +346,9 @@ def test_token_estimate_is_at_least_the_prompt_tokens_plus_the_maximum_output_to
     assert estimate_max_tokens({**CALL, **arguments}) in range(tokens, tokens + 40)
 
 
+PASSED: dict[str, Any] = {"call_type": "pass_through_endpoint", "route": "/openai/v1/invented"}
+
+
 @pytest.mark.parametrize(
     "call",
     [
@@ -358,6 +361,8 @@ def test_token_estimate_is_at_least_the_prompt_tokens_plus_the_maximum_output_to
         {"call_type": "pass_through_endpoint", "route": "/openai/v1/files"},
         {"call_type": "pass_through_endpoint", "route": "/langfuse/api/ingestion", "batch": []},
         {"call_type": "allm_passthrough_route", "endpoint": "v1/models"},
+        PASSED | {"proxy_server_request": {"method": "GET"}, "added_by_a_later_version": 1},
+        PASSED | {"proxy_server_request": {"method": "POST"}},
     ],
     ids=str,
 )
@@ -374,6 +379,7 @@ def test_token_estimate_is_none_for_a_free_call(call: dict[str, Any]) -> None:
         {"call_type": "acreate_realtime_translation_client_secret"},
         {"call_type": "acreate"},
         {"call_type": "ainvented_later"},
+        PASSED | {"proxy_server_request": {"method": "POST"}, "question": "hi"},
         {"call_type": "pass_through_endpoint", "route": "/cohere/v1/chat", "message": "hi"},
         {"call_type": "pass_through_endpoint", "route": "/openai/files/../runs", "thread": {}},
         {"call_type": "pass_through_endpoint", "route": "/mistral/conversations", "inputs": "hi"},

@@ -20,7 +20,6 @@ GPT, CLAUDE, GEMINI = "gpt-4o-mini", "anthropic/claude-haiku-4-5", "gemini/gemin
 CONTENTS = {"contents": [{"role": "user", "parts": [{"text": "hi"}]}]}
 INTERACTION = {"model": GEMINI, "input": "hi", "generation_config": {"max_output_tokens": 9}}
 PIXEL = "data:image/png;base64,AA=="
-RUN = {"custom_llm_provider": "openai", "thread_id": "t", "assistant_id": "a"}
 
 
 @pytest.fixture
@@ -73,11 +72,7 @@ def test_blocking_call_that_spends_no_tokens_passes(common: Json, provider: Prov
     assert len(provider.calls) == 2
 
 
-def test_assistant_run_and_fine_tuning_are_rejected(common: Json, provider: Provider) -> None:
-    with pytest.raises(litellm.BadRequestError, match="cannot count"):
-        litellm.run_thread(**RUN, **common)
-    with pytest.raises(litellm.BadRequestError, match="cannot count"):
-        asyncio.run(litellm.arun_thread(**RUN, **common))
+def test_fine_tuning_is_rejected(common: Json, provider: Provider) -> None:
     with pytest.raises(litellm.BadRequestError, match="cannot count"):
         asyncio.run(litellm.acreate_fine_tuning_job(model=GPT, training_file="f", **common))
     assert provider.calls == []

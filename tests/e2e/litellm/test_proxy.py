@@ -406,7 +406,6 @@ def test_openai_background_mode_call_is_charged_its_reserved_tokens(caller: Call
         ("/openai/v1/batches", {"input_file_id": "f"}),
         ("/anthropic/v1/messages/batches", {"requests": [{"params": request("chat gpt")[1]}]}),
         ("/v1/batches", {"input_file_id": "f", "endpoint": CHAT, "completion_window": "24h"}),
-        ("/v1/threads/t/runs", {"assistant_id": "a", "custom_llm_provider": "openai"}),
         ("/v1/evals/e/runs", {"model": "gpt", "data_source": {"type": "completions"}}),
         ("/v1/realtime/transcription_sessions", {"model": "gpt"}),
         ("/openai/v1/threads/t/runs", {"assistant_id": "a"}),

@@ -1,7 +1,6 @@
 """Intercepts the calls for which LiteLLM runs no hook that can reject them."""
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import litellm.utils
@@ -9,9 +8,9 @@ import litellm.utils
 from ._tokens import Call
 
 
-def install_guards(admit: Callable[[Call], None]) -> None:
-    """Makes LiteLLM pass each blocking call, and each run of an assistant, to ``admit`` before it
-    contacts a provider. An error from ``admit`` rejects the call.
+def install_guard(admit: Callable[[Call], None]) -> None:
+    """Makes LiteLLM pass each blocking call to ``admit`` before it contacts a provider. An error
+    from ``admit`` rejects the call.
     """
     set_up = litellm.utils.function_setup
 
@@ -22,20 +21,3 @@ def install_guards(admit: Callable[[Call], None]) -> None:
         return set_up(*positional, **arguments)
 
     litellm.utils.function_setup = set_up_call
-
-    # Assistants run no hooks, not even in the proxy. A version without them needs no guard.
-    with suppress(ImportError):
-        from litellm.assistants.main import azure_assistants_api, openai_assistants_api
-
-        _guard_runs(azure_assistants_api, admit)
-        _guard_runs(openai_assistants_api, admit)
-
-
-def _guard_runs(api: Any, admit: Callable[[Call], None]) -> None:
-    run = api.run_thread
-
-    def run_thread(**arguments: Any) -> Any:
-        admit({**arguments, "call_type": "run_thread"})
-        return run(**arguments)
-
-    api.run_thread = run_thread

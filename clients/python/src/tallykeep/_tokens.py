@@ -79,7 +79,9 @@ _SERVICE_ROUTE = re.compile(
 # Fields that start a job, whose prompts are elsewhere and whose usage is not in the response.
 _JOBS = ("input_file_id", "batch", "assistant_id", "data_source", "training_file")
 # Fields that LiteLLM and `TokenBudget` add to the body of a pass-through request.
-_ADDED_FIELD = re.compile(r"_?litellm_\w+|metadata|model_info|route|call_type|websocket")
+_ADDED_FIELD = re.compile(
+    r"_?litellm_\w+|proxy_server_request|metadata|model_info|route|call_type|websocket"
+)
 
 _INPUTS = ("messages", "prompt", "input", "contents")
 _PROMPTS = (
@@ -200,9 +202,12 @@ def _pass_through_tokens(call: Call) -> int | None:
 
 
 def _has_body(call: Call) -> bool:
-    """Returns false for a read, a deletion or an upload. LiteLLM does not tell hooks the method."""
+    """Returns false for a read, a deletion or an upload."""
     if call["call_type"] == "allm_passthrough_route":
         return any(call.get(name) for name in ("data", "json", "content"))
+    if _field(call.get("proxy_server_request"), "method") in ("GET", "HEAD", "DELETE"):
+        return False
+    # LiteLLM does not parse the body of an upload.
     return not all(_ADDED_FIELD.fullmatch(name) for name in call)
 
 

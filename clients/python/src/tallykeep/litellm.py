@@ -13,7 +13,7 @@ import litellm
 from litellm.integrations.custom_logger import CustomLogger
 
 from ._async_client import AsyncClient
-from ._litellm_guards import install_guards
+from ._litellm_guards import install_guard
 from ._options import check_options
 from ._reservation import AsyncReservation
 from ._tokens import (
@@ -126,7 +126,7 @@ class TokenBudget(CustomLogger):
                 failed ones, unless they are metered.
             identifier: returns who pays for a call.
             tokens: returns a call's maximum number of tokens, or ``None`` to not count the call.
-                A blocking call, or the run of an assistant, is allowed only if it returns ``None``.
+                A blocking call is allowed only if it returns ``None``.
             ttl_ms: how long a reservation lasts: 1 to 86,400,000 (a day). After that, the reserved
                 tokens stay counted. The proxy renews it while the request runs. Elsewhere, it must
                 exceed the longest call, because LiteLLM does not report an abandoned call.
@@ -329,7 +329,7 @@ def _require_free(call: Call) -> None:
             raise uncountable(call, call["call_type"])
 
 
-install_guards(_require_free)
+install_guard(_require_free)
 
 
 def _task_id() -> int:
