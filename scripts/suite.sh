@@ -25,9 +25,10 @@ pytest_in() {
 # Runs one test file per core.
 node_test() { node --test --test-concurrency="$(node -p 'os.availableParallelism()')" --test-reporter=spec "$@"; }
 
+# Installs the client and its tests' dependencies into the virtual environment target/clients/$1, and sets $python.
 install_python_client() {
-  python_install "$target/clients/python" clients/python/requirements.txt
-  python=$target/clients/python/bin/python
+  python_install "$target/clients/$1" clients/python/requirements.txt
+  python=$target/clients/$1/bin/python
   "$python" -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --force-reinstall clients/python
 }
 
@@ -61,7 +62,7 @@ END
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|queues|conformance|ui|chaos|disks|evidence|openapi|generated|litellm|proxies|shipper|import|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
+[[ $suite =~ ^(js|python|python-newest|flood|queues|conformance|ui|chaos|disks|evidence|openapi|generated|litellm|proxies|shipper|import|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [[ ! $suite =~ ^(helm|volume|soak)$ ]] || need_program release
@@ -88,16 +89,22 @@ case $suite in
     ;;
   python)
     need jq jq
-    install_python_client
+    install_python_client python
     cd clients/python
     "$python" -m mypy
     [ $# != 0 ] || "$python" ../../tests/e2e/guide/run.py python
     # Name the settings, because pytest would not find them if the arguments select only tests in tests/e2e/examples.
     "$python" -m pytest -c pyproject.toml "${parallel[@]}" "$@"
     ;;
+  python-newest)
+    conda_install python-newest python=3.15.1 || fail "micromamba is needed, to install the newest Python"
+    PATH=$tools/python-newest/bin:$PATH install_python_client python-newest
+    cd clients/python
+    "$python" -m pytest "${parallel[@]}" --override-ini testpaths=tests "$@"
+    ;;
   flood)
     npm_install clients/js
-    install_python_client
+    install_python_client python
     profile=${TALLYKEEP_PROFILE:-dev}
     scripts/cargo.sh build --locked --profile "$profile" --example flood --example seller
     examples=$target/${profile/#dev/debug}/examples

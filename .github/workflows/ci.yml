@@ -43,6 +43,7 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 26
+      # The oldest Python that the client supports. The part python-newest installs its own.
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
