@@ -31,7 +31,7 @@ jobs:
           test "$GITHUB_REF_NAME" = "v$version"
       - run: scripts/release.sh
       - run: tests/e2e/release/run.sh target/dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: dist
           path: target/dist
@@ -45,7 +45,7 @@ jobs:
       id-token: write
       attestations: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: dist
       - name: Sign the provenance of each file
