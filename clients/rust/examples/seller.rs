@@ -6,6 +6,9 @@ use futures_util::future::try_join_all;
 use serde_json::json;
 use tallykeep_client::{Check, Client, Result};
 
+/// A customer, the types to check, and an idempotency key.
+type Call = (String, Vec<String>, Option<String>);
+
 struct StandardError;
 
 impl log::Log for StandardError {
@@ -28,12 +31,16 @@ async fn main() -> Result<()> {
     log::set_max_level(log::LevelFilter::Warn);
     let client = Client::from_env()?;
     for line in std::io::stdin().lines() {
-        let calls: Vec<(String, Option<String>)> =
+        let calls: Vec<Call> =
             serde_json::from_str(&line.expect("the input is text")).expect("the input is valid");
-        let sell = async |(customer, key): &(String, Option<String>)| {
+        let sell = async |(customer, types, key): &Call| {
             let keyed = key.as_ref().map(|key| client.with_idempotency_key(key)).transpose()?;
-            let check = Check::new(customer, "api").cost([("calls", 1)]);
-            let decision = keyed.as_ref().unwrap_or(&client).check(check).await?;
+            let client = keyed.as_ref().unwrap_or(&client);
+            let build = |type_| Check::new(customer, type_).cost([("calls", 1)]);
+            let decision = match types.as_slice() {
+                [type_] => client.check(build(type_)).await?,
+                _ => client.check_all(&Vec::from_iter(types.iter().map(build))).await?,
+            };
             Result::Ok([decision.allowed, decision.counted])
         };
         println!("{}", json!(try_join_all(calls.iter().map(sell)).await?));

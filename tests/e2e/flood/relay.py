@@ -1,4 +1,4 @@
-"""Puts an installed cluster at a distance from its clients."""
+"""Puts an installed cluster at a distance from its clients, behind a link that can be cut."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,16 @@ class Relay:
         self.round_trip_s = round_trip_s
         # The event loop does not protect tasks from garbage collection.
         self.connections = []
+        # While one of these is cleared, that direction is silent. Its data arrives later, as if TCP
+        # had retransmitted it.
+        self.to_nodes, self.to_clients = asyncio.Event(), asyncio.Event()
+        self.connect()
         self._port = free_port()
+
+    def connect(self):
+        """Lets both directions pass."""
+        self.to_nodes.set()
+        self.to_clients.set()
 
     async def insert(self, cluster, stack):
         """Moves each node to another port, and relays to it until `stack` is closed."""
@@ -34,11 +43,17 @@ class Relay:
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
             # TCP's handshake takes one round trip.
             await asyncio.sleep(self.round_trip_s)
+            await self.to_nodes.wait()
             from_node, to_node = await asyncio.open_connection(host, self._port)
-            await asyncio.gather(self._copy(reader, to_node), self._copy(from_node, writer))
+            await asyncio.gather(
+                self._copy(reader, to_node, self.to_nodes),
+                self._copy(from_node, writer, self.to_clients),
+            )
 
-    async def _copy(self, reader, writer):
+    async def _copy(self, reader, writer, passes):
         with contextlib.closing(writer):
             while data := await reader.read(65_536):
+                await passes.wait()
                 asyncio.get_running_loop().call_later(self.round_trip_s / 2, writer.write, data)
+            await passes.wait()
             await asyncio.sleep(self.round_trip_s / 2)

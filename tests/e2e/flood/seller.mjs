@@ -8,9 +8,12 @@ const client = new Client();
 // The client writes unbilled usage to `console.log`.
 console.log = console.error;
 
-async function sell([identifier, key]) {
-  const check = { identifier, type: "api", cost: { calls: 1 }, idempotencyKey: key ?? undefined };
-  const { allowed, counted } = await client.check(check);
+async function sell([identifier, types, key]) {
+  const checks = types.map((type) => ({ identifier, type, cost: { calls: 1 } }));
+  const idempotencyKey = key ?? undefined;
+  const { allowed, counted } = await (checks.length === 1
+    ? client.check({ ...checks[0], idempotencyKey })
+    : client.checkAll({ checks, idempotencyKey }));
   return [allowed, counted];
 }
 

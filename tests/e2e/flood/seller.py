@@ -1,9 +1,9 @@
 """Sells calls through the Python client with default options: `seller.py threads|asyncio`.
 
-`TALLYKEEP_URL` names the cluster. Each input line is a JSON array of `[customer, key]`, in which
-the idempotency key may be null. The program makes these checks at once, each with a cost of one
-call, and prints `[allowed, counted]` for each. At the end of the input, it closes the client. The
-client's log goes to the standard error."""
+`TALLYKEEP_URL` names the cluster. Each input line is a JSON array of `[customer, types, key]`, in
+which the idempotency key may be null. The program makes these calls at once, and prints
+`[allowed, counted]` for each. A call costs one unit of each type, and is atomic if it has several.
+At the end of the input, the program closes the client. Its log goes to the standard error."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from tallykeep import AsyncClient, Client
+from tallykeep import AsyncClient, Check, Client
 
 IS_BLOCKING = sys.argv[1] == "threads"
 client = Client() if IS_BLOCKING else AsyncClient()
@@ -22,9 +22,14 @@ async def call(function):
     return await (asyncio.wrap_future(threads.submit(function)) if IS_BLOCKING else function())
 
 
-async def sell(customer, key):
-    check = partial(client.check, customer, "api", cost={"calls": 1}, idempotency_key=key)
-    decision = await call(check)
+async def sell(customer, types, key):
+    if len(types) == 1:
+        check = partial(client.check, customer, types[0], cost={"calls": 1})
+    else:
+        check = partial(
+            client.check_all, [Check(customer, one, cost={"calls": 1}) for one in types]
+        )
+    decision = await call(partial(check, idempotency_key=key))
     return decision.allowed, decision.counted
 
 
