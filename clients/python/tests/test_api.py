@@ -55,7 +55,9 @@ def ignore_policies(*_: object) -> None:
 
 def parse_decision(response: Response) -> Decision:
     """Parses the response to an atomic batch of checks."""
-    return _api.check_atomically(ignore_policies, _api.check_all([]), None).read(response)
+    (result,) = _api.check_atomically(ignore_policies, _api.check_all([]), None).read(response)
+    assert isinstance(result, Decision)
+    return result
 
 
 def test_check_request_contains_identifier_type_and_limit() -> None:

@@ -330,7 +330,7 @@ def test_check_that_can_never_be_allowed_is_denied_and_logs_why(
         (Decimal("NaN"), "not Decimal('NaN')"),
         (True, "not True"),
         (None, "not None"),
-        (10**5000, "a very long int"),
+        (10**5000, "must be a number from 0"),
         ({}, "limit names"),
         ({"\n" * 9999: 1}, "limit names"),
     ]
