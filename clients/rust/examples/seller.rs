@@ -36,10 +36,13 @@ async fn main() -> Result<()> {
         let sell = async |(customer, types, key): &Call| {
             let keyed = key.as_ref().map(|key| client.with_idempotency_key(key)).transpose()?;
             let client = keyed.as_ref().unwrap_or(&client);
-            let build = |type_| Check::new(customer, type_).cost([("calls", 1)]);
-            let decision = match types.as_slice() {
-                [type_] => client.check(build(type_)).await?,
-                _ => client.check_all(&Vec::from_iter(types.iter().map(build))).await?,
+            let checks: Vec<_> = types
+                .iter()
+                .map(|type_| Check::new(customer, type_.as_str()).cost([("calls", 1)]))
+                .collect();
+            let decision = match <[_; 1]>::try_from(checks) {
+                Ok([check]) => client.check(check).await?,
+                Err(checks) => client.check_all(&checks).await?,
             };
             Result::Ok([decision.allowed, decision.counted])
         };
