@@ -102,8 +102,7 @@ def test_outages_exceed_no_limit_or_cap_and_everything_that_is_served_is_billed(
         cluster.signal(id, SIGKILL)
 
     def serve_everyone() -> None:
-        # A billed check that times out may be billed although it was denied. On a slow machine, an
-        # election can take that long, so a free check goes first.
+        # On a slow machine, an election can outlast the timeout, so a free check goes first.
         wait_for("the cluster decides", lambda: shop.search().counted)
         for account in [*BOUNDS, ("anyone", "meter"), ("other", "renders")]:
             assert account[0] == "unseen" or shop.sell(*account).allowed

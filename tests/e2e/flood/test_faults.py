@@ -27,6 +27,8 @@ RECOVERY_S = 7
 SELL_PAUSE_S = 0.4
 # Long enough for each seller to make its next calls.
 IN_FLIGHT_S = 1
+# Within the clients' timeout, so that no cancellation passes.
+RESPONSE_LOSS_S = 3
 TYPES = (["hard"], ["hard"], ["soft"], ["soft"], ["hard", "soft"], ["soft", "soft"])
 
 
@@ -43,7 +45,7 @@ async def cut_network(relay, duration_s, round):
     """Even rounds lose the responses first, so the checks in flight are applied. Odd rounds delay
     those checks until the end, when they race with their cancellations."""
     relay.to_clients.clear()
-    lead_s = 0 if round % 2 else IN_FLIGHT_S
+    lead_s = 0 if round % 2 else min(RESPONSE_LOSS_S, duration_s)
     await asyncio.sleep(lead_s)
     relay.to_nodes.clear()
     await asyncio.sleep(duration_s - lead_s)
