@@ -1,7 +1,8 @@
 """Tests that the bills of all clients equal what they were told was allowed, despite outages.
 
 Each test has its own cluster and mostly waits, so `-n 4` runs them side by side. `FAULT_ROUNDS` sets
-how often each fault occurs, and `TEST_SEED` chooses the durations."""
+how often each fault occurs, and `TEST_SEED` chooses the durations. After the longest fault, the
+cluster has ten seconds to recover, which a debug build misses on a busy machine."""
 
 import asyncio
 import os
@@ -57,11 +58,12 @@ async def kill_leader(cluster, delay_syncs, duration_s, round):
     failover alone usually ends within the clients' timeout."""
     leader = await asyncio.to_thread(cluster.leader)
     killed = [leader] if round % 2 else [leader, leader % len(cluster.ids) + 1]
+    end_s = time.monotonic() + duration_s
     delay_syncs(2 * IN_FLIGHT_S * 1000)
     await asyncio.sleep(IN_FLIGHT_S)
     await asyncio.gather(*[asyncio.to_thread(cluster.signal, id, signal.SIGKILL) for id in killed])
     delay_syncs(0)
-    await asyncio.sleep(duration_s - IN_FLIGHT_S)
+    await asyncio.sleep(end_s - time.monotonic())
     await asyncio.to_thread(cluster.start, *killed)
 
 
