@@ -43,8 +43,13 @@ class Relay:
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
             # TCP's handshake takes one round trip.
             await asyncio.sleep(self.round_trip_s)
+            hello = await reader.read(65_536)
             await self.to_nodes.wait()
+            # A node never sees a connection that was both opened and closed while the link was cut.
+            if reader.at_eof():
+                return
             from_node, to_node = await asyncio.open_connection(host, self._port)
+            asyncio.get_running_loop().call_later(self.round_trip_s / 2, to_node.write, hello)
             await asyncio.gather(
                 self._copy(reader, to_node, self.to_nodes),
                 self._copy(from_node, writer, self.to_clients),
