@@ -30,7 +30,7 @@ for module in (customers, completions, jobs, payments, notices):
 @app.exception_handler(OutageError)
 async def report_outage(_: Request, error: OutageError) -> JSONResponse:
     """Asks the customer or the payment provider to retry."""
-    return JSONResponse({"detail": "Billing is unavailable."}, 503)
+    return JSONResponse({"detail": "Billing is unavailable."}, 503, {"Retry-After": "1"})
 
 
 @app.exception_handler(RequestError)

@@ -16,10 +16,6 @@ router = APIRouter()
 async def queue_job(request: Completion, customer: Customer) -> dict[str, str]:
     """Queues a completion, and returns its `id`."""
     reservation = await reserve_tokens(request, customer, JOB_TTL_MS)
-    if reservation.id == "local":
-        # During an outage, the client allows a soft limit, but no worker could confirm that.
-        await reservation.release()
-        raise HTTPException(503, "Billing is unavailable.", {"Retry-After": "1"})
     job = f"job-{secrets.token_hex(8)}"
     database.execute(
         "INSERT INTO jobs (id, customer, time_ms, reservation, prompt, max_tokens)"
