@@ -50,8 +50,7 @@ class Seller:
         """Returns the calls in the log's lines that contain `text`, by account."""
         logged = Counter()
         for line in re.findall(f".*{text}.*", self._log.read_text()):
-            fields, _ = json.JSONDecoder().raw_decode(line, line.index("{"))
-            call = fields.get("unreported", fields)
+            call, _ = json.JSONDecoder().raw_decode(line, line.index("{"))
             logged[call["identifier"], call["type"]] += call["cost"]["calls"]
         return logged
 

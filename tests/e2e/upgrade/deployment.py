@@ -5,6 +5,7 @@ import os
 import shutil
 import ssl
 import subprocess
+import urllib.error
 import urllib.request
 from pathlib import Path
 from signal import SIGKILL, SIGTERM
@@ -64,13 +65,21 @@ class Deployment:
         }
         return release.run(line, access, codes)
 
-    def fetch(self, node, path, method="GET", body=None):
-        headers = {"Authorization": f"Bearer {self._token}"}
+    def fetch(self, node, path, method="GET", body=None, headers=None):
+        headers = {"Authorization": f"Bearer {self._token}"} | (headers or {})
         url = self.cluster.endpoints[node - 1] + path
         data = body and json.dumps(body).encode()
         request = urllib.request.Request(url, data, headers=headers, method=method)
         with urllib.request.urlopen(request, timeout=TIMEOUT_S, context=self._tls) as response:
             return response.read().decode()
+
+    def post(self, node, path, body, headers):
+        """Returns the status of a request that may fail."""
+        try:
+            self.fetch(node, path, "POST", body, headers)
+        except urllib.error.HTTPError as error:
+            return error.code
+        return 200
 
     def describe(self, node):
         return json.loads(self.fetch(node, "/admin/cluster"))

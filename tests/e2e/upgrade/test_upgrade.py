@@ -24,15 +24,7 @@ CAPS = [
     "plans put models capped tokens=100,soft,overage=50",
     "terms override models acme tokens=overage=400",
 ]
-# The first has the form of the Durable Objects guide only if the old command sends it.
-FREE_REQUESTS = [
-    "check freeloader --type models --limit 1000/1h",
-    "check freeloader --type models --limit 1000/1h --cost 2",
-    "charge freeloader --type models --limit 1000/1h",
-    "reserve freeloader --type models --limit 1000/1h",
-]
-# The old release's nodes cannot serve these commands.
-NEW_FEATURES = ["grants list --month 2027-01", "redact --user nobody --reason test --yes"]
+HOURLY_CHECK = "check regular --type hourly --limit 2/1h"
 # Both releases must print the same output for these commands.
 INSPECTIONS = [
     "policy list",
@@ -73,8 +65,6 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     expired_job = reserve_and_expire(site)
     site.run(OLD, f"backup {site.folder}/old.tar")
     check_before_switch(site, "installed")
-    for line in NEW_FEATURES:
-        assert "upgrade the cluster first" in site.run(NEW, line, codes=(1, 4)).stderr, line
 
     for node in NODES:
         site.set_version_max(node)
@@ -101,7 +91,6 @@ def test_upgrade_and_rollback_keep_all_data_and_fail_no_call(site, sellers):
     check_confirmation(site, expired_job)
     check_earlier_cap(site)
     check_caps(site, sellers)
-    check_own_limits(site)
     check_new_rules(site)
     check_fallback_limits(site)
     site.assert_equal_state()
@@ -121,6 +110,7 @@ def open_shop(site, sellers):
         sign_up(site, seller.name, "pro", credits=20)
     sign_up(site, "acme", "pro", credits=1000)
     site.run(OLD, "terms block signup mallory")
+    site.run(OLD, HOURLY_CHECK)
     site.run(OLD, "policy put metering open=0/month,metered,soft capped=0/month,metered,soft")
     site.run(OLD, "terms override metering thrifty capped=overage=30")
     site.run(OLD, "terms override models thrifty tokens=50,soft,overage=30")
@@ -202,53 +192,58 @@ def check_before_switch(site, stage):
 def check_old_rules(site, stage):
     """Until the switch, every node applies the rules of the old release."""
     for node in VOTERS:
-        for line in FREE_REQUESTS:
-            site.run(NEW, line, node=node)
         assert exercise_rules(site, f"{stage}-{node}", node) == {
-            "is_unreserved_limit_billed": False,
-            "is_day_continued": False,
-            "actions": [],
+            "is_hourly_count_kept": False,
+            "is_unreserved_check_marked": False,
+            "refund_status": 200,
+            "cancellation_status": 404 if site.releases[node] is OLD else 503,
+            "billed": 5,
         }
 
 
 def check_new_rules(site):
     assert exercise_rules(site, "switched", 1) == {
-        "is_unreserved_limit_billed": True,
-        "is_day_continued": True,
-        "actions": ["low_balance", "policy"],
+        "is_hourly_count_kept": True,
+        "is_unreserved_check_marked": True,
+        "refund_status": 403,
+        "cancellation_status": 200,
+        "billed": 0,
     }
+    # The count from before the upgrade is still open.
+    site.run(NEW, HOURLY_CHECK)
     for release in (OLD, NEW):
+        site.run(release, HOURLY_CHECK, codes=(1,))
         denial = site.run(release, "check mallory --type signup --limit 5/1h", codes=(1,))
         assert "blocked" in denial.stdout
 
 
 def exercise_rules(site, type, node):
-    """Sends the requests whose effects depend on the command version, under a new policy."""
+    """Sends the requests whose effects depend on the command version, under new types."""
 
     def run(line, codes=(0,)):
         return site.run(NEW, line, codes, node)
 
-    run(f"policy put {type} input=250/year,metered,alert-remaining=200 output=9/year,metered")
-    run(f"check acme --type {type} --cost input=300", codes=(1,))
-    job = json.loads(run(f"reserve acme --type {type} --cost output=1 --json").stdout)
-    commit = run(f"reservation commit {job['reservation']} --cost input=1", codes=(0, 4))
-    daily = f"check acme --type daily-{type} --limit 1/year,timezone=Europe/"
-    run(f"{daily}Berlin")
-    second = run(f"{daily}Paris", codes=(0, 1))
-    entries = run(f"query --binding tallykeep.usage --type {type} --json").stdout.splitlines()
+    # Under the old rule, the burst limit starts the shared count again.
+    for limit in ("2/1h", "2/1h", "9/1ms"):
+        run(f"check acme --type burst-{type} --limit {limit}")
+    hourly = run(f"check acme --type burst-{type} --limit 2/1h", codes=(0, 1))
+
+    run(f"policy put {type} calls=250/year,metered jobs=1/concurrency,soft")
+    token = site.cluster.create_token("check")
+    headers = {"Authorization": f"Bearer {token}", "Idempotency-Key": f"{type};ttl=600"}
+    subject = {"type": type, "identifier": "acme"}
+    check = subject | {"cost": 5}
+    decision = json.loads(site.fetch(node, "/check", "POST", check, headers))
+    refund_status = site.post(node, "/refund", subject | {"amount": 1}, headers)
+    cancellation_status = site.post(node, "/check/cancel", check, headers)
+    (period,) = json.loads(site.fetch(node, f"/usage?type={type}"))["periods"]
     return {
-        "is_unreserved_limit_billed": commit.returncode == 0,
-        "is_day_continued": second.returncode == 1,
-        "actions": [json.loads(entry)["action"] for entry in entries],
+        "is_hourly_count_kept": hourly.returncode == 1,
+        "is_unreserved_check_marked": "wouldDeny" in decision,
+        "refund_status": refund_status,
+        "cancellation_status": cancellation_status,
+        "billed": period["total"],
     }
-
-
-def check_own_limits(site):
-    """A metered type now rejects them, except in the requests of the Durable Objects guide."""
-    site.run(OLD, FREE_REQUESTS[0])
-    for release, lines in [(OLD, FREE_REQUESTS[1:]), (NEW, FREE_REQUESTS)]:
-        for line in lines:
-            assert "metered_policy" in site.run(release, line, codes=(4,)).stderr
 
 
 def check_fallback_limits(site):

@@ -133,8 +133,8 @@ export interface TermsChange {
   /** The names of the limits whose spending caps to remove, so that those of the plan or the policy apply again. */
   removeCaps?: readonly string[];
   /**
-   * Allows a change of the billing period that ends an open metered period, or the replacement of a permanent spending
-   * cap with one that expires.
+   * Allows a change of the billing period that ends an open metered period, or an override that makes a permanent
+   * spending cap temporary, makes a hard limit soft, or enforces a concurrency limit.
    */
   confirm?: boolean | undefined;
 }

@@ -436,8 +436,9 @@ class AsyncClient:
             remove_overrides: the names of the limits whose overrides to remove.
             remove_caps: the names of the limits whose spending caps to remove, so that those of
                 the plan or the policy apply again.
-            confirm: allows a change of the billing period that ends an open metered period, or the
-                replacement of a permanent spending cap with one that expires.
+            confirm: allows a change of the billing period that ends an open metered period, or an
+                override that makes a permanent spending cap temporary, makes a hard limit soft, or
+                enforces a concurrency limit.
 
         Errors as for :meth:`charge`. None raises a ValueError: to remove a term, use ``remove``.
         The call is safe to repeat.
