@@ -242,7 +242,8 @@ export function mount(container, route, viewSignal) {
     const found = await nextPage("entries", from, read);
     signal.throwIfAborted();
     entries = [...entries, ...found.entries];
-    pinRange();
+    // Newest first, a later page adds only older entries.
+    if (from === undefined || order === "asc") pinRange();
     cursor = found.cursor;
     isLoaded = true;
     isIncomplete = describeGap(found) !== "";

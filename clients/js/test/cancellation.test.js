@@ -50,6 +50,8 @@ async function setUp(t, { cancel = respondWith({ found: true }), code = "unknown
   return {
     client,
     requests,
+    lines,
+    listLogged,
     listCancellations: () => requests.filter(({ path }) => path.includes("/cancel")),
     listCharged: () => requests.flatMap(({ body }) => JSON.parse(body).charges ?? []).map(({ cost }) => cost),
     listDenials: () => listLogged("a denied check may be billed"),
@@ -187,6 +189,22 @@ test("a denied check is logged if the outage outlasts its key", async (t) => {
   await waitFor("the check is logged", () => listDenials().length === 1);
   assert.equal(listCancellations().length, 1);
 });
+
+for (const [fallback, singular, plural] of [
+  ["local", "cancellation", "cancellations"],
+  ["allow", "charge", "charges"],
+]) {
+  test(`${fallback}: a check is a pending ${singular} until it is cancelled, in case the process is killed`, async (t) => {
+    const waiting = [];
+    const { client, listLogged, lines } = await setUp(t, { fallback, cancel: (response) => waiting.push(response) });
+    await client.check(CHECK);
+    await waitFor("the check is marked", () => waiting.length > 0 && listLogged(`pending ${singular}`).length > 0);
+    assert.equal(listLogged(`pending ${singular}`)[0].identifier, "acme");
+    waiting.forEach(respondWith({ found: true }));
+    await client.close();
+    assert.ok(lines().includes(`tallykeep: no ${plural} are pending`), lines().join("\n"));
+  });
+}
 
 test("a program that ends logs the denied checks that it has not cancelled", async (t) => {
   const { endpoint } = await startFakeNode(t, (_, response) => fail(response, "unknown_outcome"));

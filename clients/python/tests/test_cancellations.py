@@ -228,6 +228,22 @@ def test_blocking_check_is_cancelled_if_only_its_first_attempt_may_have_been_app
     assert [one.key for one in list_cancellations(node)] == [node.requests[1].key]
 
 
+@pytest.mark.parametrize(("fallback", "kind"), [("local", "cancellation"), ("allow", "charge")])
+def test_check_is_pending_until_it_is_cancelled_in_case_the_process_is_killed(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture, fallback: Any, kind: str
+) -> None:
+    node = start_node(nodes, FOUND)
+    with Client([node.endpoint], timeout_s=60, fallback=fallback) as client:
+        client.check("first", "paid")
+        respond = node.handler
+        node.handler = lambda reply, _: reply.problem(503, "unknown_outcome", {"Retry-After": "600"})
+        client.check("a", "paid", cost=5)
+        (marked,) = list_logged(caplog.messages, f"tallykeep: pending {kind}: ")
+        assert marked["identifier"] == "a"
+        node.handler = respond
+    assert f"tallykeep: no {kind}s are pending" in caplog.messages
+
+
 def test_process_that_exits_logs_the_denied_checks_that_it_has_not_cancelled(nodes: Nodes) -> None:
     node = start_node(nodes, (503, "no_leader"))
     program = f"import tallykeep; tallykeep.Client([{node.endpoint!r}]).check('a', 'paid', cost=5)"

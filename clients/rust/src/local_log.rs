@@ -16,6 +16,8 @@ pub(crate) const USAGE_TARGET: &str = "tallykeep::usage";
 // All clients of a process share its log. With a count of its own, one would declare another's work delivered.
 pub(crate) static ENTRIES: Pending = Pending::new(AUDIT_TARGET, "entry", "entries");
 pub(crate) static CHARGES: Pending = Pending::new(USAGE_TARGET, "charge", "charges");
+pub(crate) static CANCELLATIONS: Pending =
+    Pending::new(USAGE_TARGET, "cancellation", "cancellations");
 pub(crate) static COMMITS: Pending = Pending::new(USAGE_TARGET, "commit", "commits");
 
 thread_local! {

@@ -57,7 +57,8 @@ export class LimiterStub extends ObjectStub {
       throw error;
     }
     if (check.cost === null) return uncountedDenial();
-    const response = await this.fetch("https://rate-limiter/check", { method: "POST", body: JSON.stringify(check) });
+    const body = JSON.stringify({ ...check, strict: true });
+    const response = await this.fetch("https://rate-limiter/check", { method: "POST", body });
     return parseResult("check", parseReply({ status: response.status, text: await response.text() }), [check]);
   }
 

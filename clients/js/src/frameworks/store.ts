@@ -13,7 +13,7 @@ import { rejectExtraOptions, rejectUnknownOptions, validateName } from "../util/
 export interface StoreOptions {
   /** The client that counts the hits. */
   client: Client;
-  /** A name that you choose. Stores with the same `type` share their counters. */
+  /** A name that you choose. Each store needs its own, because a reset or a refund affects all counts of a `type`. */
   type: string;
 }
 

@@ -2,7 +2,11 @@
 
 import { type Reply, replyError } from "../error.js";
 import type { WireRequest } from "../transport/transport.js";
+import { PendingLog } from "../util/pending-log.js";
 import type { Check } from "./check.js";
+import type { UndoOutcome } from "./unacknowledged.js";
+
+const pending = new PendingLog("cancellation", "cancellations");
 
 /** @param items The positions of the checks to cancel. Undefined for all, which an atomic batch requires. */
 export function buildCancellation({ path, headers, body }: WireRequest, items: number[] | undefined): WireRequest {
@@ -21,7 +25,12 @@ export function explainDoubt(result: Reply, mayKeyBeExpired: boolean): Error | s
   return found || !mayKeyBeExpired ? undefined : "its idempotency key may have expired";
 }
 
-/** Logs a check that was denied, but not cancelled. This may be a wrong bill, so it is never summarized. */
-export function logBilledDenial({ type, identifier, cost = 1 }: Check, time: number): void {
-  console.error(`tallykeep: a denied check may be billed: ${JSON.stringify({ type, identifier, cost, time })}`);
+/** Marks denied checks as pending, and logs them unless they are `undone`. Each may be a wrong bill, so none is summarized. */
+export function trackDenials(checks: readonly Check[], time: number, undone: UndoOutcome): void {
+  const lines = checks.map(({ type, identifier, cost = 1 }) => JSON.stringify({ type, identifier, cost, time }));
+  for (const line of lines) pending.write(undone, line);
+  undone.listen((isUndone) => {
+    if (!isUndone) for (const line of lines) console.error(`tallykeep: a denied check may be billed: ${line}`);
+    pending.delete(undone);
+  });
 }

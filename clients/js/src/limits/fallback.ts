@@ -140,7 +140,7 @@ export class Fallback {
     const results = byLimit.map((limits) => (limits.length === 0 ? unenforced : combineLimitResults(limits)));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
-    const reportNow = (billed: readonly Check[], actual?: Cost, hasFailed = false, isInDoubt = mayBeBilled) => {
+    const report = (billed: readonly Check[], actual?: Cost, hasFailed = false) => {
       for (const [index, check] of billed.entries()) {
         const metered = defined[index]?.filter((limit) => limit.metered);
         if (metered?.length === 0) continue;
@@ -148,13 +148,9 @@ export class Fallback {
         for (const cost of computeCharges(byDefault, actual, metered)) {
           // If the names are not known to be valid, the cluster must be able to reject one without the others.
           const parts = metered ? [cost] : splitByName(cost);
-          for (const part of parts) this.reports?.add(check, part, nowMs, ctx, isInDoubt);
+          for (const part of parts) this.reports?.add(check, part, nowMs, ctx, mayBeBilled && (undone ?? true));
         }
       }
-    };
-    const report = (billed: readonly Check[], actual?: Cost, hasFailed?: boolean) => {
-      if (mayBeBilled && undone) undone.listen((isUndone) => reportNow(billed, actual, hasFailed, !isUndone));
-      else reportNow(billed, actual, hasFailed);
     };
     const result = { ...summary, ...details, counted: false };
     const isCounted = byLimit.some((some) => some.length > 0);

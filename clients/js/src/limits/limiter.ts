@@ -4,7 +4,7 @@
  */
 
 import { Backlog, LANES } from "./backlog.js";
-import { logBilledDenial } from "./cancellation.js";
+import { trackDenials } from "./cancellation.js";
 import { type Check, PROBE, type RateLimitResult, uncountedDenial, parseResult } from "./check.js";
 import type { BindingRoute } from "../transport/cluster.js";
 import type { WaitUntil } from "../env.js";
@@ -86,16 +86,11 @@ export class PendingDecision implements BatchItem {
     const listsResults = "checks" in this.body;
     const options = { listsResults, ignoresPolicy, ttlMs, mayBeBilled, undone: this.undone, ctx };
     const { result, hold } = this.fallback.decide(this.checks, error, options);
-    if (!result.allowed && !this.isReservation) this.#logUnlessCancelled();
+    if (this.undone && !result.allowed && !this.isReservation) {
+      const billable = this.checks.filter((check) => this.fallback.mayBeMetered(check));
+      trackDenials(billable, this.time, this.undone);
+    }
     this.resolve(result, hold);
-  }
-
-  #logUnlessCancelled(): void {
-    if (this.undone === undefined) return;
-    const billable = this.checks.filter((check) => this.fallback.mayBeMetered(check));
-    this.undone.listen((isUndone) => {
-      if (!isUndone) for (const check of billable) logBilledDenial(check, this.time);
-    });
   }
 
   #leaveBacklog(): void {

@@ -9,6 +9,7 @@ import { FailureLog } from "../util/failure-log.js";
 import { IS_WORKERS } from "../util/platform.js";
 import { type Check, type Cost, costForLimit, listAmounts, mapCost, PROBE } from "./check.js";
 import { PendingCharges } from "./pending-charges.js";
+import type { UndoOutcome } from "./unacknowledged.js";
 
 const SUMS_MAX = 100_000;
 /** A charge has less than 4 KiB of JSON, so that a batch stays within 1 MiB. */
@@ -42,10 +43,18 @@ export class UsageReports {
     });
   }
 
-  add({ type, identifier }: Check, cost: Cost, timeMs: number, ctx: WaitUntil | undefined, isInDoubt = false): void {
+  /** @param doubt Whether the cluster may have billed the call itself, or the undoing of the call, which decides that. */
+  add(check: Check, cost: Cost, timeMs: number, ctx: WaitUntil | undefined, doubt?: boolean | UndoOutcome): void {
     if (listAmounts(cost).every((amount) => amount === 0)) return;
-    const charge = { type, identifier, cost, time: timeMs };
-    if (isInDoubt) return abandon([charge], undefined, true);
+    const charge = { type: check.type, identifier: check.identifier, cost, time: timeMs };
+    if (doubt === true) return abandon([charge], undefined, true);
+    if (doubt) {
+      if (!IS_WORKERS) this.#pending.add(charge, cost);
+      return doubt.listen((isUndone) => {
+        this.add(check, cost, timeMs, ctx, !isUndone);
+        this.#pending.delete([charge]);
+      });
+    }
     if (!IS_WORKERS) return this.#sum(charge);
     if (ctx === undefined) return abandon([charge], "a Worker reports usage only if the check has a ctx");
     // In a Worker, one request must not depend on the timers of another.

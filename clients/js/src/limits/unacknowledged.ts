@@ -29,20 +29,20 @@ const KEY_LEFT_MS = (KEY_TTL_MARGIN_S - 10) * 1000;
 
 const cancellationFailures = new FailureLog("a check could not be cancelled", "checks could not be cancelled");
 
-/** Tells whether a call was undone. Unlike a promise, it calls its listener even during `process.exit`. */
+/** Tells whether a call was undone. Unlike a promise, it calls its listeners even during `process.exit`. */
 export class UndoOutcome {
   #isUndone: boolean | undefined;
-  #listener: ((isUndone: boolean) => void) | undefined;
+  readonly #listeners: ((isUndone: boolean) => void)[] = [];
 
   listen(listener: (isUndone: boolean) => void): void {
-    if (this.#isUndone === undefined) this.#listener = listener;
+    if (this.#isUndone === undefined) this.#listeners.push(listener);
     else listener(this.#isUndone);
   }
 
   resolve(isUndone: boolean): void {
     if (this.#isUndone !== undefined) return;
     this.#isUndone = isUndone;
-    this.#listener?.(isUndone);
+    for (const listener of this.#listeners) listener(isUndone);
   }
 }
 

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
-from functools import partial
 from typing import NamedTuple, TypeVar
 
 from . import _clock, _loop
@@ -243,11 +242,7 @@ class Fallback:
                 logger.error(message, check.identifier, check.type, {name: count})
 
     def _report(self, usage: Usage, billed: Cost, estimate: int) -> None:
-        charge = partial(self._reports.charge, usage.check, billed, usage.time_ms, estimate)
-        if usage.after is None:
-            charge()
-        else:
-            usage.after.add_done_callback(lambda released: charge(in_doubt=released.cancelled()))
+        self._reports.charge(usage.check, billed, usage.time_ms, estimate, usage.after)
 
     def renew(self, held: Held) -> int:
         """Keeps a local reservation's concurrency slots, and returns the milliseconds left."""

@@ -4,6 +4,8 @@ import asyncio
 import atexit
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from functools import partial
 from itertools import islice
 from typing import Any
 from weakref import WeakSet
@@ -185,21 +187,36 @@ class Reports:
         self._log = ThrottledLog(logger, "charges that were not reported")
 
     def charge(
-        self, check: ValidCheck, cost: Cost, time_ms: int, estimate: int, *, in_doubt: bool = False
+        self, check: ValidCheck, cost: Cost, time_ms: int, estimate: int, after: Future[None] | None
     ) -> None:
-        """Enqueues a cost that the fallback has allowed, or logs it if it may be billed already.
-        If the cluster does not know a name in ``cost``, ``estimate`` is charged instead.
+        """Enqueues a cost that the fallback has allowed, once its call is undone. If ``after`` is
+        cancelled instead, the cost may be billed already, and is only logged. If the cluster does
+        not know a name in ``cost``, ``estimate`` is charged instead.
         """
         if any(cost.values()) if isinstance(cost, dict) else cost:
             second_ms = time_ms - time_ms % 1000
             charge: Json = {"type": check.type, "identifier": check.identifier, "cost": cost}
             # `unmarked` is the part of the cost that no line has marked as pending yet.
             charge |= {"time": second_ms, "estimate": estimate, "unmarked": cost}
-            if in_doubt:
-                self._give_up(charge, "its call got no decision", in_doubt=True)
+            if after is None:
+                self._enqueue(charge)
                 return
-            self.loop = _loop.start()
-            self.loop.call_soon_threadsafe(self._add, charge)
+            if not after.done():
+                _pending_charges.mark(after, _encode_charge(charge))
+                _pending_charges.write()
+            after.add_done_callback(partial(self._end_doubt, charge))
+
+    def _end_doubt(self, charge: Json, undone: Future[None]) -> None:
+        if undone.cancelled():
+            self._give_up(charge, "its call got no decision", in_doubt=True)
+        else:
+            self._enqueue(charge)
+        _pending_charges.unmark(undone)
+        _pending_charges.write()
+
+    def _enqueue(self, charge: Json) -> None:
+        self.loop = _loop.start()
+        self.loop.call_soon_threadsafe(self._add, charge)
 
     def settle(self, settlement: Settlement, error: Exception | None = None) -> None:
         """Sends a commit or release in the background, and logs it if that fails. ``error`` is the

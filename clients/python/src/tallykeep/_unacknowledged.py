@@ -1,8 +1,8 @@
-"""Calls that got no decision, although the cluster may have applied them. Does no I/O."""
+"""Calls that got no decision, although the cluster may have applied them."""
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeGuard
 
@@ -10,11 +10,13 @@ from . import _clock
 from ._api import Cancellation, Json, Reserved, Settlement
 from ._checks import ValidCheck
 from ._entry import to_json
+from ._pending import PendingLog
 from ._throttled_log import ThrottledLog
 from .errors import OutageError, RequestError, TallykeepError
 
 logger = logging.getLogger("tallykeep.usage")
 _uncancelled = ThrottledLog(logger, "checks that were not cancelled")
+_pending = PendingLog(logger, "cancellation", "cancellations")
 
 
 def has_expired(result: object) -> TypeGuard[RequestError]:
@@ -114,13 +116,20 @@ class UnacknowledgedCheck(Unacknowledged):
         self.undone.cancel()
 
     def record_denial(self) -> None:
-        """Notes that the caller got a denial, so that the checks are logged if they stay billed."""
-        self.undone.add_done_callback(self._log_if_abandoned)
+        """Marks the checks as pending, and logs them if they stay billed despite the denial."""
+        for json in self._encode_checks():
+            _pending.mark(self, json)
+        _pending.write()
+        self.undone.add_done_callback(self._end_denial)
 
-    def _log_if_abandoned(self, undone: Future[None]) -> None:
-        if not undone.cancelled():
-            return
+    def _end_denial(self, undone: Future[None]) -> None:
+        if undone.cancelled():
+            for json in self._encode_checks():
+                logger.error("tallykeep: a denied check may be billed: %s", json.decode())
+        _pending.unmark(self)
+        _pending.write()
+
+    def _encode_checks(self) -> Iterator[bytes]:
         for check in self._billable:
             line = {"type": check.type, "identifier": check.identifier, "cost": check.cost}
-            json = to_json(line | {"time": self._time_ms}).decode()
-            logger.error("tallykeep: a denied check may be billed: %s", json)
+            yield to_json(line | {"time": self._time_ms})

@@ -10,7 +10,7 @@ use crate::limits::check::Check;
 use crate::limits::fallback::FallbackLimiter;
 use crate::limits::settlement::SETTLEMENT_TARGET;
 use crate::limits::unacknowledged::Undone;
-use crate::local_log;
+use crate::local_log::{self, CANCELLATIONS, Mark};
 use crate::transport::request::Request;
 use crate::transport::response::Response;
 
@@ -47,6 +47,8 @@ pub(crate) fn is_conclusive(result: &Response, may_key_be_expired: bool) -> bool
 pub(crate) struct DenialsInDoubt {
     lines: Vec<String>,
     undone: Undone,
+    /// A killed process drops nothing, so the checks are logged as pending meanwhile.
+    _marks: Vec<Mark>,
 }
 
 impl DenialsInDoubt {
@@ -65,7 +67,9 @@ impl DenialsInDoubt {
             )
         };
         let billable = checks.iter().map(|one| json!(one)).filter(|one| may_be_billed(local, one));
-        Self { lines: billable.map(describe).collect(), undone }
+        let lines: Vec<_> = billable.map(describe).collect();
+        let marks = lines.iter().map(|line| CANCELLATIONS.mark(line)).collect();
+        Self { lines, undone, _marks: marks }
     }
 
     /// Waits until the cancellation has succeeded or failed.
