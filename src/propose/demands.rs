@@ -13,7 +13,7 @@ use tallykeep_machine::{
 };
 use tallykeep_primitives::duration::format_ms;
 use tallykeep_primitives::shell::shell_quote;
-use tallykeep_raft::{Leadership, Node, StatedRetention};
+use tallykeep_raft::{Leadership, Node};
 
 use super::leader::LeaderQueue;
 
@@ -77,13 +77,7 @@ impl DemandReporter {
 
 /// Collects the demands in the members' latest statuses.
 fn collect_report(node: &Node) -> DemandReport {
-    let to_demands = |StatedRetention { retention_ms, archive }| {
-        let retention = retention_ms.map(Demand::Retention);
-        retention.into_iter().chain(archive.map(Demand::Archive)).collect()
-    };
-    let stated = node.list_stated_retentions().into_iter();
-    let members = stated.map(|(id, stated)| (id, stated.map(to_demands))).collect();
-    DemandReport { members, is_member_awaited: false }
+    DemandReport { members: node.list_demands(), is_member_awaited: false }
 }
 
 /// Returns the demands in `record`, with the changes that the leader has yet to report.

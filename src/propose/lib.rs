@@ -54,7 +54,7 @@ use tallykeep_machine::{
 };
 use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Code, Error, Result};
-use tallykeep_raft::{Node, StatedRetention};
+use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::gauges;
 use tallykeep_runtime::task_monitor::Tasks;
@@ -167,7 +167,7 @@ impl Proposer {
 
     /// Replaces the cluster's settings if their current revision is `revision`, and otherwise returns a rejection as
     /// the outcome. Works even if the disks are too full for client writes, because a shorter retention frees space.
-    /// The `overruled` demands then no longer pause the expiry.
+    /// The `overruled` demands then no longer pause the expiry. Before [`SINCE_0_7`], only the settings can change.
     ///
     /// # Errors
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
@@ -178,7 +178,9 @@ impl Proposer {
         overruled: BTreeSet<Demand>,
     ) -> Result<Outcome> {
         let revision = Some(revision);
-        if overruled.is_empty() || self.require_version(SINCE_0_7).await.is_err() {
+        let stored = SettingsRecord::load(self.node.state()).map_err(Error::read_failed)?;
+        let is_change = stored.settings != settings || !stored.awaited.is_empty();
+        if overruled.is_empty() || (is_change && self.require_version(SINCE_0_7).await.is_err()) {
             return self.propose(Command::Configure { settings, revision }).await;
         }
         self.propose(Command::ConfigureAndOverrule { settings, revision, overruled }).await
@@ -358,7 +360,9 @@ pub struct Proposals {
 /// submit the initial settings from `file`.
 pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
     let ExplicitSettings { retention_ms, archive, .. } = file.settings.stated.clone();
-    node.publish_stated_retention(StatedRetention { retention_ms, archive });
+    let demands =
+        retention_ms.map(Demand::Retention).into_iter().chain(archive.map(Demand::Archive));
+    node.publish_demands(demands.collect());
     let file = Arc::new(file);
     let mut tasks = node.essential_tasks().new_task_set();
     let leader = LeaderQueue::start(node.clone(), &mut tasks);

@@ -81,7 +81,7 @@ pub use membership::join::{
     DurableWatermark, Founders, JoinExit, JoinReport, JoinState, PeerRecord,
 };
 pub use membership::metadata::initialize_founder;
-pub use membership::peers::{StatedRetention, Status};
+pub use membership::peers::Status;
 pub use node::{Leadership, Node, ProposeError};
 pub use recovery::backup::Backup;
 pub use recovery::corruption::quarantine_when_safe;

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use tallykeep_api_types::Disk;
-use tallykeep_machine::{Event, GroupOutcome, LowDisk, SteadyMs, View};
+use tallykeep_machine::{Demand, Event, GroupOutcome, LowDisk, SteadyMs, View};
 use tallykeep_peer::{Call, CallError, Dial, Identity, Message};
 use tallykeep_primitives::codec::Record;
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -45,7 +45,7 @@ use super::membership::join::{
 };
 use super::membership::members::Members;
 use super::membership::metadata::Metadata;
-use super::membership::peers::{Peers, StatedRetention};
+use super::membership::peers::Peers;
 use super::records::VOTE;
 use super::recovery::history::History;
 use super::recovery::reconcile::reconcile_stores;
@@ -120,7 +120,7 @@ pub(crate) struct Inner {
     pub(super) removed: watch::Receiver<BTreeSet<u64>>,
     /// The members whose claims of a takeover this node ignores, because an operator has removed the marker.
     pub(super) overruled: Mutex<BTreeSet<u64>>,
-    pub(super) stated_retention: OnceLock<StatedRetention>,
+    pub(super) demands: OnceLock<BTreeSet<Demand>>,
     listener: EventListener,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) timekeeper: Mutex<Timekeeper>,
@@ -233,7 +233,7 @@ impl Node {
                 token_changes,
                 removed,
                 overruled,
-                stated_retention: OnceLock::new(),
+                demands: OnceLock::new(),
                 listener,
                 clock,
                 timekeeper: Mutex::default(),

@@ -1,18 +1,18 @@
 //! This node's readiness, and the cluster's status report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use tallykeep_api_types::{ClusterStatus, Member, Role, StateHash};
-use tallykeep_machine::VERSION_SERVED_MIN;
+use tallykeep_machine::{Demand, SINCE_0_7, VERSION_SERVED_MIN};
 
 use super::consensus::apply::Progress;
 use super::membership::join::{JoinState, PeerRecord};
 use super::membership::members::Members;
-use super::membership::peers::{StatedRetention, Status};
+use super::membership::peers::Status;
 use super::node::{Inner, Node};
 
 impl Node {
@@ -31,17 +31,21 @@ impl Node {
         self.inner.overruled.lock().iter().copied().collect()
     }
 
-    /// Adds the retention in this node's file to its status. Only the first call has an effect.
-    pub fn publish_stated_retention(&self, stated: StatedRetention) {
-        let _ = self.inner.stated_retention.set(stated);
+    /// Adds the demands of this node's file to its status. Only the first call has an effect.
+    pub fn publish_demands(&self, demands: BTreeSet<Demand>) {
+        let _ = self.inner.demands.set(demands);
     }
 
-    /// Returns the retention in each member's file, or `None` for a member that does not respond with one.
-    pub fn list_stated_retentions(&self) -> BTreeMap<u64, Option<StatedRetention>> {
+    /// Returns the demands of each member's file, or `None` for a member that does not respond with them.
+    pub fn list_demands(&self) -> BTreeMap<u64, Option<BTreeSet<Demand>>> {
         let mut reachable = self.inner.peers.reachable_statuses();
-        let mut find = |id| match id == self.id() {
-            true => self.inner.stated_retention.get().cloned(),
-            false => reachable.remove(&id)?.stated_retention,
+        let mut find = |id| {
+            if id == self.id() {
+                return self.inner.demands.get().cloned();
+            }
+            let Status { demands, version_max, .. } = reachable.remove(&id)?;
+            // The previous release publishes none, so waiting for them is in vain.
+            demands.or_else(|| (version_max < SINCE_0_7).then(BTreeSet::new))
         };
         self.members().into_iter().map(|id| (id, find(id))).collect()
     }
@@ -153,7 +157,7 @@ impl Inner {
             watermark: self.watermark(),
             memory: PeerRecord::default(),
             took_over,
-            stated_retention: self.stated_retention.get().cloned(),
+            demands: self.demands.get().cloned(),
             snapshot_missing_bytes: self.snapshot_missing_bytes(),
         }
     }

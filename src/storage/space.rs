@@ -30,7 +30,7 @@ pub fn disk_space(dir: &Path) -> io::Result<DiskSpace> {
 
 /// Repeats `write` for as long as it finds the disk full. Only the state can do that: the Raft log still has its changes,
 /// and RocksDB resumes by itself once there is room.
-pub(crate) fn retry_while_full<T>(mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn retry_while_full(mut write: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let mut has_warned = false;
     loop {
         match write() {

@@ -340,7 +340,7 @@ fn messages() -> Vec<Seed> {
         reported_addresses: members(),
         release: "0.6.0".to_owned(),
         took_over: false,
-        stated_retention: None,
+        demands: None,
         snapshot_missing_bytes: None,
         version_max: 3,
         join: JoinReport {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use tallykeep_api_types::{Disk, Role};
-use tallykeep_machine::{SteadyMs, VERSION_SERVED_MIN};
+use tallykeep_machine::{Demand, SteadyMs, VERSION_SERVED_MIN};
 use tallykeep_peer::{Addresses, Dial, Identity, Link};
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 use tallykeep_runtime::clock::Clock;
@@ -106,18 +106,9 @@ pub struct Status {
     /// How much more free disk space the node needs for the leader's snapshot, while it refuses that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot_missing_bytes: Option<u64>,
-    /// What the node's configuration file states about keeping entries. `None` until the node has read it.
+    /// What the node's configuration file demands for audit entries. `None` until the node has read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stated_retention: Option<StatedRetention>,
-}
-
-/// The settings in a node's configuration file that decide which audit entries are kept.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatedRetention {
-    /// The retention, in ms.
-    pub retention_ms: Option<u64>,
-    /// The URL of the archive.
-    pub archive: Option<String>,
+    pub demands: Option<BTreeSet<Demand>>,
 }
 
 impl Status {
@@ -574,7 +565,7 @@ pub(crate) mod tests {
             reported_addresses: BTreeMap::new(),
             release: "0.6.0".to_owned(),
             took_over: false,
-            stated_retention: None,
+            demands: None,
             snapshot_missing_bytes: None,
             version_max: VERSION_SERVED_MIN,
             standbys: BTreeSet::new(),

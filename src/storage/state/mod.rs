@@ -128,6 +128,30 @@ impl StateStore {
         Self::open_locked(dir, Self::lock(dir)?, options)
     }
 
+    fn install_once(&self, verified: &Path) -> io::Result<()> {
+        let shared = self.shared();
+        let mut number = shared.number.lock().expect("the lock is not poisoned");
+        let path = state_dir(&shared.dir, *number + 1);
+        files::remove_dir(&path)?;
+        let installed = shared.import_checkpoint(verified, &path).inspect_err(|_| {
+            // The next attempt or start removes what is left. Only the first error is returned.
+            let _ = files::remove_dir(&path);
+        })?;
+        // If this fails, either state may be the current one on disk. So from here on the directory is kept, and its
+        // number is never reused.
+        *number += 1;
+        set_current_state(&shared.dir, *number)?;
+        let index = installed.position().index;
+        // Dropped after the lock is released: it may be the last handle, and closing takes time.
+        let old = shared.write().replace(installed);
+        old.db().mark_superseded();
+        self.state.schedule_preload();
+        if let Some(index) = index {
+            shared.flushed.advance_to(index);
+        }
+        Ok(())
+    }
+
     /// Creates `dir` if needed, and locks it. Only the holder of this lock may change the node's files.
     ///
     /// # Errors
@@ -333,29 +357,8 @@ impl StateStorage for StateStore {
     }
 
     fn install(&self, verified: &Path) -> io::Result<()> {
-        let shared = self.shared();
-        let mut number = shared.number.lock().expect("the lock is not poisoned");
-        let path = state_dir(&shared.dir, *number + 1);
-        let installed = retry_while_full(|| {
-            files::remove_dir(&path)?;
-            shared.import_checkpoint(verified, &path).inspect_err(|_| {
-                // The next attempt or start removes what is left. Only the first error is returned.
-                let _ = files::remove_dir(&path);
-            })
-        })?;
-        // If this fails, either state may be the current one on disk. So from here on the directory is kept, and its
-        // number is never reused.
-        *number += 1;
-        retry_while_full(|| set_current_state(&shared.dir, *number))?;
-        let index = installed.position().index;
-        // Dropped after the lock is released: it may be the last handle, and closing takes time.
-        let old = shared.write().replace(installed);
-        old.db().mark_superseded();
-        self.state.schedule_preload();
-        if let Some(index) = index {
-            shared.flushed.advance_to(index);
-        }
-        Ok(())
+        // Wait without the lock, so that the node can still report its state.
+        retry_while_full(|| self.install_once(verified))
     }
 
     fn generation(&self) -> u64 {

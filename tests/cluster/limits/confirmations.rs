@@ -168,4 +168,10 @@ async fn enforcing_a_soft_concurrency_limit_needs_a_confirmation() {
     let enforce = "policy put api hour=5/1h jobs=2,concurrency";
     assert_needs_confirmation(&cluster, enforce, &[part]).await;
     apply_after_dry_run(&cluster, &format!("{enforce} --yes")).await;
+
+    cluster.command_ok("terms override api acme jobs=soft").await;
+    let end_trial = "terms remove api acme --override jobs";
+    let (code, _, stderr) = cluster.command(end_trial).await;
+    assert!(code == Some(4) && stderr.contains(part), "{stderr}");
+    cluster.command_ok(&format!("{end_trial} --yes")).await;
 }

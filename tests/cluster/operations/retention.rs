@@ -176,6 +176,8 @@ async fn no_value_counts_as_overruled_at_the_upgrade() {
     let old = format!("version_max = {SINCE_0_6}");
     let mut cluster = TestCluster::start_as(Setup::single(&format!("{old}\n{YEAR}"))).await;
     cluster.command_ok("settings set --retention 30d --yes").await;
+    let (_, _, stderr) = cluster.command("settings set --retention 30d --yes").await;
+    assert!(stderr.contains("not_yet_supported"), "{stderr}");
     let (code, status, _) = cluster.command("status").await;
     assert!(code == Some(1) && status.contains("expire until the upgrade is finished"), "{status}");
 

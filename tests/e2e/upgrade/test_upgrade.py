@@ -228,7 +228,7 @@ def exercise_rules(site, type, node):
         run(f"check acme --type burst-{type} --limit {limit}")
     hourly = run(f"check acme --type burst-{type} --limit 2/1h", codes=(0, 1))
 
-    run(f"policy put {type} calls=250/year,metered jobs=1/concurrency,soft")
+    run(f"policy put {type} calls=250/year,metered jobs=1,concurrency,soft")
     token = site.cluster.create_token("check")
     headers = {"Authorization": f"Bearer {token}", "Idempotency-Key": f"{type};ttl=600"}
     subject = {"type": type, "identifier": "acme"}

@@ -58,8 +58,10 @@ pub(super) fn read_rows(
                 "row {number} has text after a closing quote: {EXPORT_ADVICE}"
             )));
         }
-        if delimiter == b'\t' {
-            check_tab_row(&cells)
+        if delimiter == b'\t'
+            && let Some(header) = &header
+        {
+            check_tab_row(&cells, header.names.len())
                 .map_err(|why| invalid_data(format!("row {number} has {why}: {EXPORT_ADVICE}")))?;
         }
         match &mut header {
@@ -78,15 +80,22 @@ pub(super) fn read_rows(
 }
 
 /// Checks a row for signs that a database's client wrote it, as `mysql --batch` and `psql -A` do with tabs.
-fn check_tab_row(cells: &StringRecord) -> Result<(), String> {
+fn check_tab_row(cells: &StringRecord, width: usize) -> Result<(), String> {
     // These formats also double backslashes.
     if let Some(null) = cells.iter().find(|cell| matches!(*cell, r"\N" | "NULL")) {
         return Err(format!("the cell {null}, as a database's text format writes a missing value"));
     }
-    // A text that happens to begin with a quote extends to the next quote, and takes in the tabs of at least one row.
-    let has_row =
-        |cell: &str| cell.contains(['\n', '\r']) && cell.split('\t').count() >= cells.len();
-    match cells.iter().any(has_row) {
+    // A text that happens to begin with a quote extends to the next quote. Without quoting, its first line would complete
+    // the row, and its second line would be another.
+    let has_row = |(index, cell): (usize, &str)| {
+        let mut widths = cell.split(['\n', '\r']).map(|line| line.split('\t').count());
+        let first = index + widths.next().unwrap_or(0);
+        let mut later = widths.filter(|count| *count > 1);
+        let Some(second) = later.next() else { return false };
+        let rest = if later.next().is_none() { cells.len() - index - 1 } else { 0 };
+        first >= width && second + rest >= width
+    };
+    match cells.iter().enumerate().any(has_row) {
         true => Err("a quote that is closed only in a later row".to_owned()),
         false => Ok(()),
     }

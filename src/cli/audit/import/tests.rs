@@ -230,6 +230,12 @@ fn an_unquoted_file_yields_its_rows_or_the_cause() {
         r#","note":"a screen of 27\" or \"more\"""#,
     );
     assert_entry(file(&["\"a\tb\n\"\"c\"\"\""]), options, r#","note":"a\tb\n\"c\"""#);
+    let trace = format!("\"Error{}\"", "\n\tat main".repeat(5));
+    assert_entry(
+        file(&[&trace]),
+        options,
+        &format!(r#","note":"Error{}""#, r"\n\tat main".repeat(5)),
+    );
     for end in ["\n", "\r\n", "\r"] {
         let merged = file(&["paid", "\"We will sue", "a screen of 27\""]).replace('\n', end);
         assert_error(merged, options, "row 3 has a quote that is closed only in a later row");

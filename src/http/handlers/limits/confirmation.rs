@@ -163,12 +163,14 @@ pub(super) fn list_override_reasons(
     let plan = plan.flatten().map(|plan| plan.limits).unwrap_or_default();
     for limit in policy.limits.iter() {
         let key = limit.key();
-        let Some(replacement) = new.overrides.get(&*key) else { continue };
         let inherited = apply_changes(limit, &plan);
         let before = apply_changes(&inherited, &old.overrides);
         let after = apply_changes(&inherited, &changed.overrides);
         reasons.extend(describe_enforced_concurrency(&before, &after));
-        let Some(replaced) = old.overrides.get(&*key) else { continue };
+        let Some((replaced, replacement)) = old.overrides.get(&*key).zip(new.overrides.get(&*key))
+        else {
+            continue;
+        };
         reasons.extend(describe_softening(&before, &after, &new.overrides));
         let is_shortened = replaced.expires_time.is_none() && replacement.expires_time.is_some();
         if is_shortened && inherited.soft && !before.soft && !after.soft {

@@ -73,7 +73,8 @@ pub(crate) async fn change(State(api): ApiState, request: WriteRequest) -> HttpR
         return Err(Error::new(Code::ScopeMissing, message).into());
     }
     validate(&change, &before, api.cluster.now_ms()).map_err(Error::invalid_field)?;
-    if !change.overrides.is_empty() && !change.confirm {
+    let changes_overrides = !change.overrides.is_empty() || !change.remove_overrides.is_empty();
+    if changes_overrides && !change.confirm {
         let read = |view: &dyn View| match policy::find(view, namespace, r#type)? {
             Some(policy) => {
                 confirmation::list_override_reasons(view, &policy, &before.entry.terms, &change)
