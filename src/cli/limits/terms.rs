@@ -134,7 +134,7 @@ enum Command {
         /// Remove the identifier's own spending cap for this limit; repeat the option for several limits.
         #[arg(long = "cap", value_name = "LIMIT", group = "terms")]
         caps: Option<Vec<Name>>,
-        /// Confirm a change that ends an open period of a metered limit.
+        /// Confirm a change that ends an open period of a metered limit, or enforces a concurrency limit.
         #[arg(long)]
         yes: bool,
     },
