@@ -179,7 +179,7 @@ async fn openapi_examples_are_accepted_by_the_request_parsers() {
         let id = operation["operationId"].as_str().unwrap();
         let id = id.trim_end_matches("ByName").trim_end_matches("ById");
         let error = match id {
-            "check" => api::parse_object::<Check>(body).err(),
+            "check" | "cancelCheck" => api::parse_object::<Check>(body).err(),
             "reserve" => api::parse_object::<Reserve>(body).err(),
             "commit" => api::parse_object::<Commit>(body).err(),
             "extend" => api::parse_object::<Extend>(body).err(),
@@ -188,7 +188,7 @@ async fn openapi_examples_are_accepted_by_the_request_parsers() {
             "query" => readers::parse_query_body(body).err(),
             "count" => readers::parse_count_body(body).err(),
             "feed" => readers::parse_feed_body(body).err(),
-            "checkBatch" => parse_strict::<CheckBatch<'_>>(body).err(),
+            "checkBatch" | "cancelCheckBatch" => parse_strict::<CheckBatch<'_>>(body).err(),
             "logBatch" => parse_strict::<LogBatch<'_>>(body).err(),
             "import" => parse_strict::<ImportBatch<'_>>(body).err(),
             "charge" => parse_strict::<api::Charge>(body).err(),

@@ -276,9 +276,15 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
     for (id, value) in rows.table(Table::Key) {
         let record: KeyRecord = codec::decode(value).unwrap();
         assert!(!record.outcomes.is_empty(), "a key must have a stored outcome");
-        // Accept any `CheckedAll` outcome, because a denied reservation can be stored under an idempotency key too.
-        let may_be_stored =
-            |it: &Outcome| it.must_be_stored() || matches!(it, Outcome::CheckedAll { .. });
+        // A denied reservation, and the denial of a metered check, can be stored under an idempotency key too.
+        let may_be_stored = |it: &Outcome| match it {
+            Outcome::Checked(Decision { limits, .. })
+                if limits.iter().any(|(_, it)| it.held.is_some()) =>
+            {
+                true
+            }
+            _ => it.must_be_stored() || matches!(it, Outcome::CheckedAll { .. }),
+        };
         assert!(record.outcomes.values().all(may_be_stored), "no other denial is stored");
         assert!(record.outcomes.keys().all(|position| *position < record.operations));
         assert!(record.expires_ms <= record.removed_ms);
