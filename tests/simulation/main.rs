@@ -9,7 +9,7 @@
 //! | `scenarios/` | tests that inject specific faults instead of random ones |
 //! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests, and the recorded responses |
 //! | `auditors.rs` | clients that request receipts, bundles and redactions, and verify the responses |
-//! | `customers.rs` | clients that grant, revoke, debit, reserve and refund under a metered policy |
+//! | `customers/` | clients that grant, revoke, debit, cancel, reserve and refund under a metered policy |
 //! | `run.rs`, `many.rs` | the runners for one seed and for many seeds |
 //!
 //! `SIMULATION_SEEDS=1000` sets the number of seeds, and `TEST_SEED` the first one.

@@ -236,7 +236,9 @@ def test_check_is_pending_until_it_is_cancelled_in_case_the_process_is_killed(
     with Client([node.endpoint], timeout_s=60, fallback=fallback) as client:
         client.check("first", "paid")
         respond = node.handler
-        node.handler = lambda reply, _: reply.problem(503, "unknown_outcome", {"Retry-After": "600"})
+        node.handler = lambda reply, _: reply.problem(
+            503, "unknown_outcome", {"Retry-After": "600"}
+        )
         client.check("a", "paid", cost=5)
         (marked,) = list_logged(caplog.messages, f"tallykeep: pending {kind}: ")
         assert marked["identifier"] == "a"
