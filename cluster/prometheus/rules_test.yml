@@ -294,6 +294,7 @@ tests:
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="quota_near", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="ceiling_near", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="quota_reached", severity="critical"}', values: '1x40' }
+      - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="retention_disputed", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="takeover_overruled", severity="critical"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="certificate_expires", severity="warning"}', values: '1x40' }
       - { series: 'tallykeep_health_finding{job="tallykeep", instance="a", finding="certificate_expires_soon", severity="critical"}', values: '1x40' }
@@ -322,6 +323,7 @@ tests:
           - { labels: '{alertname="TallykeepCritical", finding="disk_fails"}', value: 1 }
           - { labels: '{alertname="TallykeepCritical", finding="disk_reserve_reached"}', value: 1 }
           - { labels: '{alertname="TallykeepCritical", finding="quota_reached"}', value: 1 }
+          - { labels: '{alertname="TallykeepCritical", finding="retention_disputed"}', value: 1 }
           - { labels: '{alertname="TallykeepCritical", finding="takeover_overruled"}', value: 1 }
           - { labels: '{alertname="TallykeepCritical", finding="writes_stopped"}', value: 1 }
           - { labels: '{alertname="TallykeepStalled", finding="alarms_late"}', value: 1 }

@@ -249,7 +249,7 @@ async fn routes_reject_unknown_repeated_empty_and_undecodable_query_parameters()
 async fn unknown_query_parameters_are_rejected_except_on_the_check_reset_and_health_probe_routes() {
     with_api(async |api| {
         for (route, _) in documented_routes() {
-            if ["/check", "/reset", "/healthz", "/readyz"].contains(&route.path) {
+            if ["/check", "/check/cancel", "/reset", "/healthz", "/readyz"].contains(&route.path) {
                 continue;
             }
             let is_log = route.class == Some(Class::AuditLogger);

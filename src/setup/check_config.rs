@@ -70,8 +70,8 @@ pub fn run(command: Command) -> Result<(), Error> {
                 let mut text =
                     format!("# {} is valid. All settings:\n\n{in_force}", file.display());
                 if settings.retention.is_some() || settings.archive.is_some() {
-                    text += "\n# an existing cluster keeps its retention and archive: change them with \
-                        `tallykeep settings set`\n";
+                    text += "\n# an existing cluster keeps its retention and archive: see \
+                        `tallykeep settings set --help`\n";
                 }
                 for certificate in certificates {
                     let expiry = certificate.expiry();

@@ -198,7 +198,7 @@ impl Machine {
         let nodes = toml::to_string(&Nodes { nodes }).map_err(setting_error)?;
         let text = format!(
             "# This node's settings: `tallykeep config settings` describes all. Restart the node after a change.\n\
-             # The retention and the archive belong to the cluster: change them with `tallykeep settings set`.\n\n\
+             # The retention and the archive belong to the cluster: see `tallykeep settings set --help`.\n\n\
              {own}{shared}\n\
              # This node's addresses, and where it first looks for others. The list needs no change when members do.\n\
              {nodes}"

@@ -47,6 +47,12 @@ pub(super) fn create_dirs(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path).map_err(|error| with_context("create the directory", path, error))
 }
 
+/// Creates the directory of a store, and makes its name durable, so that a power failure cannot remove the whole store.
+pub(super) fn create_store_dir(path: &Path) -> io::Result<()> {
+    create_dirs(path)?;
+    path.parent().map_or(Ok(()), sync_dir)
+}
+
 /// Locks a directory against other processes until the returned file is dropped.
 ///
 /// # Errors

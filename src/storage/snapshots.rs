@@ -80,10 +80,9 @@ impl Snapshots {
     pub fn open(data_dir: &Path) -> io::Result<Self> {
         let complete = data_dir.join(COMPLETE);
         let incoming = data_dir.join(INCOMING);
-        files::create_dirs(&complete)?;
         files::remove_dir(&incoming)?;
         files::create_dirs(&incoming)?;
-        files::sync_dir(data_dir)?;
+        files::create_store_dir(&complete)?;
         let numbers = files::list_numeric_names(&complete)?;
         let next = numbers.last().map_or(1, |last| last + 1);
         let mut snapshot = None;

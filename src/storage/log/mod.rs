@@ -133,7 +133,7 @@ impl LogStore {
         purge_bytes: u64,
         mut sync: impl FnMut(&DB) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
-        files::create_dirs(dir)?;
+        files::create_store_dir(dir)?;
         let most = LOG_WRITE_BUFFER_BYTES_MAX / 2;
         let purge_bytes = usize::try_from(purge_bytes).map_or(most, |bytes| bytes.min(most));
         rocks::check_current_file(dir)?;

@@ -157,7 +157,7 @@ impl StateStore {
     /// # Errors
     /// If the directory cannot be created. `WouldBlock` if another process has locked it.
     pub fn lock(dir: &Path) -> io::Result<File> {
-        files::create_dirs(dir)?;
+        files::create_store_dir(dir)?;
         files::lock_dir(dir)
     }
 

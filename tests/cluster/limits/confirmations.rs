@@ -169,7 +169,7 @@ async fn enforcing_a_soft_concurrency_limit_needs_a_confirmation() {
     assert_needs_confirmation(&cluster, enforce, &[part]).await;
     apply_after_dry_run(&cluster, &format!("{enforce} --yes")).await;
 
-    cluster.command_ok("terms override api acme jobs=soft").await;
+    cluster.command_ok("terms override api acme jobs=soft --yes").await;
     let end_trial = "terms remove api acme --override jobs";
     let (code, _, stderr) = cluster.command(end_trial).await;
     assert!(code == Some(4) && stderr.contains(part), "{stderr}");

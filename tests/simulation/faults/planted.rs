@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tallykeep_custody::calls::{COSIGN, HEAD};
+use tallykeep_machine::format::CANCELLABLE_MS_MAX;
 use tallykeep_machine::{Command, Group, GroupOutcome, Operation, Outcome};
 use tallykeep_peer::{Call, Message, Router};
 use tallykeep_propose::calls::FORWARD;
@@ -130,7 +131,8 @@ fn remove_debit_keys(mut group: Group) -> Group {
             && let [Operation::Check(check)] = &operations[..]
             && check.object.namespace == customers::namespace().id()
         {
-            *key = None;
+            // A debit that may be cancelled keeps its key, or the cancellation would fail before the bill is compared.
+            key.take_if(|key| key.ttl_ms != Some(CANCELLABLE_MS_MAX));
         }
     }
     group

@@ -219,6 +219,8 @@ fn long_outage_pauses_data_expiry_until_an_operator_confirms_the_clock() {
             );
             assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (1, true));
         }
+        // Nothing expires until every restarted member has reported the retention in its file.
+        sleep(2 * SECOND).await;
         cluster.execute(Operation::ConfirmClock { at_ms: cluster.true_ms() }).await;
         assert_eq!((cluster.entries().await, cluster.is_deletion_paused()), (0, false));
     });

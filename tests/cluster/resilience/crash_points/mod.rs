@@ -32,6 +32,7 @@ use point::{Plan, Steps};
 use restored_node::RestoredNode;
 use results::Results;
 use single_node::{Scenario, SingleNode};
+use subject::Subject;
 
 use crate::support::Shim;
 pub use traces::{Traces, borrow_environment};
@@ -53,6 +54,14 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_operation() {
     // Each crash point runs in its own task, so that a panic can be caught and reported with that
     // point. A `LocalSet` is needed because the tasks are not `Send`.
     LocalSet::new().run_until(crash_single_node()).await;
+}
+
+/// A store whose directory was never synced would vanish whole, which the random points seldom show.
+#[tokio::test]
+async fn new_node_keeps_its_stores_through_a_power_failure() {
+    let point = "first power-failure-0 after 20 write log/N.log".parse().expect("a crash point");
+    let mut node = SingleNode::start(Rc::new(Shim::compile(SHIM_SOURCE))).await;
+    assert!(node.check(&point).await, "the node did not reach {point}");
 }
 
 /// One of three nodes has lost its data, and crashes while it receives or installs a snapshot.
