@@ -87,6 +87,8 @@ pub struct Plan {
     pub has_evidence: bool,
     /// The age at which audit entries move to the archive. `None` disables both archiving and expiry.
     pub retention_ms: Option<u64>,
+    /// Whether a restarted node's file may name an archive of its own. That pauses the expiry if the cluster has none.
+    pub has_stray_archives: bool,
 }
 
 /// A violated invariant, with an explanation.
@@ -120,6 +122,7 @@ impl World {
             has_upgrade: seed % 7 >= 5,
             has_evidence: seed % 4 == 2,
             retention_ms: (seed % 8 == 2).then(|| rng.random_range(3_000..=10_000)),
+            has_stray_archives: seed.is_multiple_of(2),
         };
         let is_printed = std::env::var_os("SIMULATION_TRACE").is_some();
         Self {

@@ -67,7 +67,8 @@ pub fn node_file(world: &World, id: u64) -> NodeFile {
             retention_ms: rng.random_bool(0.6).then_some(1_000),
             retention_locked: rng.random_bool(0.3).then_some(true),
             responses_max: (is_seeded && rng.random()).then_some(0),
-            archive: (rng.random_bool(0.3) && is_seeded).then(|| format!("s3://of-node-{id}")),
+            archive: (rng.random_bool(0.3) && is_seeded && world.plan.has_stray_archives)
+                .then(|| format!("s3://of-node-{id}")),
             ..ExplicitSettings::default()
         },
     };
