@@ -143,7 +143,8 @@ async fn allowed_check_is_charged_once_its_retried_cancellation_is_acknowledged(
 
 #[tokio::test]
 async fn failed_cancellation_is_logged_and_its_check_is_not_charged() {
-    let failures: [(_, fn(usize, &ReceivedRequest) -> Reply); _] = [
+    type Script = fn(usize, &ReceivedRequest) -> Reply;
+    let failures: [(_, Script); _] = [
         ("older node", |_, _| problem(404, "not_found", "")),
         ("no switch", |_, _| problem(503, "not_yet_supported", "")),
         ("long key", |_, _| problem(400, "not_cancellable", "")),
