@@ -112,8 +112,8 @@ def test_close_during_an_outage_logs_an_unreleased_reservation_and_its_cost(
         assert reservation is not None
         reservation.commit(700)
     assert count_logged(caplog) == 1
-    assert "may be billed already" in caplog.messages[-1]
-    assert '"cost":700' in caplog.messages[-1]
+    (given_up,) = (line for line in caplog.messages if "may be billed already" in line)
+    assert '"cost":700' in given_up
 
 
 @pytest.mark.parametrize("failures", [[], ["unknown_outcome"]], ids=["foreground", "background"])

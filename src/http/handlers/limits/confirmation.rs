@@ -186,8 +186,9 @@ pub(super) fn list_override_reasons(
 fn describe_softening(old: &Limit, new: &Limit, changes: &LimitChanges) -> Option<String> {
     let is_stated = changes.get(&*new.key()).is_some_and(|change| change.soft.is_some());
     let is_capped_on_purpose = is_stated && new.is_enforced();
+    let advice = if is_stated { "Nothing would cap it." } else { "State `hard` to keep it." };
     (!old.soft && new.soft && !is_capped_on_purpose)
-        .then(|| format!("The hard limit {old} would become soft. State `hard` to keep it."))
+        .then(|| format!("The hard limit {old} would become soft. {advice}"))
 }
 
 /// Describes a soft concurrency limit that would be enforced.
