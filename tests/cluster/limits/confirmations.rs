@@ -141,7 +141,7 @@ async fn replacing_a_plan_or_an_override_needs_a_confirmation_if_a_hard_limit_be
     apply_after_dry_run(&cluster, "plans put api free 1h=5 credits=200 --yes").await;
     for (changes, part) in [
         ("credits=600", "would become soft. State"),
-        ("credits=600,soft", "would become soft. State"),
+        ("credits=600,soft", "would become soft. Nothing"),
         ("credits=600,hard --expires-in 1h", "when the new override expires"),
     ] {
         cluster.command_ok("terms override api acme credits=500,hard").await;
