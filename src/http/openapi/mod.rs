@@ -145,7 +145,7 @@ fn build_operation(
         statuses.push(404);
     }
     if route.is_idempotent {
-        operation.add_parameter(idempotency_key_header());
+        operation.add_parameter(idempotency_key_header(operation.is_key_required));
         let replayed =
             "`true` if the request was executed before, and this is the stored response.";
         operation = operation.response_header(200, "Idempotency-Replayed", replayed, "string");
@@ -198,7 +198,7 @@ fn add_object_parameters<'a>(
     }
 }
 
-fn idempotency_key_header() -> Value {
+fn idempotency_key_header(is_required: bool) -> Value {
     let bare = r"[!#-+\--:<-\[\]-~]";
     let quoted = r#"(?:[ !#-\[\]-~]|\\["\\])"#;
     let max = IDEMPOTENCY_KEY_BYTES_MAX;
@@ -211,7 +211,7 @@ fn idempotency_key_header() -> Value {
          {IDEMPOTENCY_TTL_S_MAX} seconds, the maximum time for which the response is stored."
     );
     json!({"name": "Idempotency-Key", "in": "header", "description": description,
-        "schema": {"type": "string", "pattern": pattern}})
+        "required": is_required, "schema": {"type": "string", "pattern": pattern}})
 }
 
 /// Adds the required token scopes, and the related error responses, to an operation.

@@ -16,6 +16,8 @@ pub(crate) struct Operation<'a> {
     pub(super) json: Value,
     /// The error statuses that are specific to this operation.
     pub(super) problems: Vec<u16>,
+    /// Whether a request without an `Idempotency-Key` is rejected.
+    pub(super) is_key_required: bool,
 }
 
 impl<'a> Operation<'a> {
@@ -25,6 +27,7 @@ impl<'a> Operation<'a> {
             schemas,
             json: json!({"parameters": [], "responses": {}}),
             problems: Vec::new(),
+            is_key_required: false,
         }
     }
 

@@ -39,9 +39,10 @@ pub(crate) fn describe_check_batch(operation: Operation<'_>) -> Operation<'_> {
         .response_header(429, "Retry-After", "Seconds to wait, if that can help.", "integer")
 }
 
-pub(crate) fn describe_cancellation(operation: Operation<'_>) -> Operation<'_> {
+pub(crate) fn describe_cancellation(mut operation: Operation<'_>) -> Operation<'_> {
     let note = "Repeat the check's exact body, its token, and its `Idempotency-Key`, whose `ttl` must be at most 600 seconds. \
         What the check has billed is refunded. If it arrives later, it gets a 409 `check_cancelled`.";
+    operation.is_key_required = true;
     operation.description(note).response_body::<api::Results<api::CancelResult>>()
 }
 

@@ -118,8 +118,9 @@ def test_node_starts_although_a_partial_snapshot_fills_its_disk(tmp_path):
 def test_snapshot_that_does_not_fit_is_refused_until_the_missing_space_is_added(tmp_path):
     data, reserve_bytes = tmp_path / "data3", 2 * MB
     with start_cluster(tmp_path, 3, reserve_bytes) as cluster, ThreadPoolExecutor() as pool:
-        import_days(cluster, 6, 4_000)
+        # Node 3 stops while it is empty, or it could make room by compacting its own files.
         cluster.signal(3, signal.SIGTERM)
+        import_days(cluster, 6, 4_000)
         # The erasure purges the logs, and then waits for node 3.
         redaction = pool.submit(run, cluster, REDACT)
         logs = [tmp_path / f"node{id}.log" for id in cluster.ids]

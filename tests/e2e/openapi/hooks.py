@@ -14,6 +14,9 @@ BEYOND_SCHEMAS = {
     "foreign_id",
     "bad_cursor",
     "idempotency_key_reused",
+    # These errors depend on the `ttl` of the idempotency key, and on earlier requests with it.
+    "not_cancellable",
+    "check_cancelled",
     # This error depends on whether a policy is stored for the check's type.
     "no_policy",
     # These errors depend on how a check's cost compares with its limits.
@@ -105,6 +108,8 @@ BEYOND_SCHEMAS_TEXTS = (
     "by limit name",
     "the archive is exported oldest first",
     "requires startTime and endTime",
+    "items: expected numbers from 0",
+    "not allowed for an atomic batch",
 )
 
 # Creating an API token fails if the request names an unknown binding or has conflicting fields.
@@ -153,7 +158,7 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
         # Some routes reject unknown fields in these objects. The schemas still permit unknown
         # fields, because they are shared with the more lenient /check route.
         return True
-    if is_unknown_field and case.path.endswith(("/check", "/reset", "/check/batch")):
+    if is_unknown_field and case.path.endswith(("/check", "/reset", "/check/batch", "/cancel")):
         # These routes are expected to reject unknown fields if the body has no `config`.
         return case.body.get("config") is None
     if any(text in detail for text in BEYOND_SCHEMAS_TEXTS):
