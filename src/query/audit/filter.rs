@@ -99,7 +99,7 @@ pub struct Filter {
     pub excluded_details: BTreeMap<DetailsPath, BTreeSet<Scalar>>,
     /// A text that one of the entry's strings or numbers must contain.
     pub contains: Option<String>,
-    /// A field, and [folded](fold_case) ids of that kind. One of them must be a whole string of the entry.
+    /// A field, and case-folded ids of that kind. One of them must be a whole string of the entry.
     pub mentioned: Option<(Field, BTreeSet<String>)>,
     /// Whether `contains` ignores case.
     pub ignores_case: bool,

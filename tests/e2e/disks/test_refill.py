@@ -72,10 +72,8 @@ def test_disk_that_another_program_fills_and_frees_stops_no_node(tmp_path, mount
             wait_for("entries are flushed", lambda: any(data.glob("snapshots/*/*.sst")))
             time.sleep(chance.random())
             with filled(data):
-                wait_for(
-                    "the node notices",
-                    lambda: "the disk is full" in log.read_text() or has_stopped(log),
-                )
+                noticed = re.compile("the disk is full|waiting for disk space|this node stopped")
+                wait_for("the node notices", lambda: noticed.search(log.read_text()))
                 time.sleep(chance.uniform(3, 12))
         wait_for("the node serves or ends", lambda: has_stopped(log) or is_check_decided(endpoint))
         print(
