@@ -14,6 +14,8 @@
 //
 // Modifications are serialized, so that the journal lists them in order. Syncs still run
 // concurrently with them. sync_file_range is not a step, because it does not guarantee durability.
+// A wrapper looks at its path again once it has the lock, because another thread may have changed it:
+// two of RocksDB's threads can remove the same obsolete OPTIONS file.
 // RocksDB's info logs (LOG and LOG.old.*) are ignored, because recovery does not read them.
 //
 // The wrappers make system calls directly instead of looking up the libc functions, because dlsym
@@ -279,6 +281,7 @@ static int open_at(int at, const char *path, int flags, mode_t mode) {
   if (!may_change || (exists && !(flags & O_TRUNC && info.st_size)))
     return syscall(SYS_openat, at, path, flags, mode);
   enum when timing = begin_step(exists ? "truncate" : "create", watched_path(absolute));
+  exists = stat_path(absolute, &info);
   if (exists) {
     int file = syscall(SYS_openat, at, path, O_RDONLY | O_CLOEXEC);
     require(file >= 0);
@@ -469,7 +472,7 @@ int renameat2(int at, const char *path, int to_at, const char *to, unsigned int 
     return syscall(SYS_renameat2, at, path, to_at, to, flags);
   // A rename is labelled with its destination.
   enum when timing = begin_step("rename", new);
-  if (stat_path(next, &replaced)) record_removed(next, replaced);
+  if (stat_path(absolute, &info) && stat_path(next, &replaced)) record_removed(next, replaced);
   int failed = syscall(SYS_renameat2, at, path, to_at, to, flags);
   if (!failed && journal >= 0) {
     struct record record = {.kind = RENAMED, .inode = info.st_ino};
@@ -497,7 +500,7 @@ int unlinkat(int at, const char *path, int flags) {
   if (!name || !stat_path(absolute, &info) || !(flags & AT_REMOVEDIR) != !S_ISDIR(info.st_mode))
     return syscall(SYS_unlinkat, at, path, flags);
   enum when timing = begin_step("remove", name);
-  if (!S_ISDIR(info.st_mode)) record_removed(absolute, info);
+  if (stat_path(absolute, &info) && !S_ISDIR(info.st_mode)) record_removed(absolute, info);
   int failed = syscall(SYS_unlinkat, at, path, flags);
   if (!failed && S_ISDIR(info.st_mode)) record_removed(absolute, info);
   return end_step(timing, failed);
