@@ -40,6 +40,9 @@ for argument; do
   fi
 done
 
+# Link-time optimisation would take minutes for each test program.
+export CARGO_PROFILE_RELEASE_LTO=false CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16
+
 # A macro turns each golden script into a test, and cargo does not notice when a script is added or removed.
 golden=src/machine/tests/golden/mod.rs
 [ -z "$(find src/machine/tests/scripts -type d -newer "$golden")" ] || touch "$golden"

@@ -27,7 +27,9 @@ extern crate self as tallykeep_machine;
 pub mod audit;
 pub mod cluster;
 mod command;
+mod decoded;
 mod description;
+mod encoded;
 mod error;
 pub mod format;
 pub mod keys;
@@ -42,6 +44,7 @@ mod tests;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +63,7 @@ pub use cluster::version::{
 };
 pub use command::*;
 pub use description::LowDisk;
+pub use encoded::EncodedGroup;
 pub use limits::domain::{DomainPolicy, SetDomains};
 pub use limits::gateway::{GatewayChecks, GatewayMode};
 pub use object::*;
@@ -78,6 +82,7 @@ use cluster::quota::StorageUse;
 use cluster::session::{GroupStatus, Sessions};
 use cluster::token::TokenTotals;
 use cluster::{cancellation, clock, settings, token, version};
+use decoded::DecodedRows;
 use error::{ApplyResult, into_outcome};
 use limits::limiter::CountMode;
 use limits::reservation::Reservations;
@@ -95,6 +100,7 @@ pub struct Machine {
     reservations: Reservations,
     /// The newest format version that the Raft log may use.
     version: u8,
+    decoded: DecodedRows,
 }
 
 /// The machine's global counters, clock and state hash, stored in one row.
@@ -159,11 +165,13 @@ struct Transaction<'a> {
     /// Caches the daily audit shards, by namespace key and day.
     daily_shards: BTreeMap<([u8; 32], u32), ObjectRef>,
     /// Caches the policies that checks have looked for, by namespace and type.
-    policies: RefCell<BTreeMap<NamespaceId, BTreeMap<String, Option<policy::PolicyRecord>>>>,
+    policies: RefCell<BTreeMap<NamespaceId, PoliciesByType>>,
     /// Caches the hashes of the types whose accounts were read.
     type_hashes: RefCell<BTreeMap<String, u64>>,
     events: Vec<Event>,
 }
+
+type PoliciesByType = BTreeMap<String, Option<Rc<policy::CachedPolicy>>>;
 
 impl Transaction<'_> {
     /// Returns the time of the batch on the cluster's clock, in ms since the Unix epoch.
@@ -225,6 +233,7 @@ impl Transaction<'_> {
         if !is_kept {
             self.usage.restore(usage);
             self.registers.shards = shards;
+            self.policies.get_mut().clear();
         }
         result
     }
@@ -337,6 +346,7 @@ impl Machine {
             tokens: TokenTotals::load(view)?,
             usage: StorageUse::load(view)?,
             reservations: Reservations::load(view)?,
+            decoded: DecodedRows::default(),
         })
     }
 
@@ -390,9 +400,10 @@ impl Machine {
             self.registers.steady_ms = batch.at_ms;
             self.registers.id_counter = self.registers.clock.first_id_counter();
         }
-        let commands = batch.groups.iter().map(|group| group.commands.len()).sum();
-        let (mut tx, sessions, idempotency) =
-            self.begin(Overlay::new(view, commands), batch.random);
+        let commands = batch.groups.iter().flat_map(|group| group.commands.iter());
+        let operations = commands.map(|command| command.operations().len()).sum();
+        let rows = Overlay::new(view, operations).with_decoded(std::mem::take(&mut self.decoded));
+        let (mut tx, sessions, idempotency) = self.begin(rows, batch.random);
         let mut outcomes = Vec::with_capacity(batch.groups.len());
         for group in &batch.groups {
             outcomes.push(match group.session {
@@ -411,7 +422,9 @@ impl Machine {
         let Transaction { mut rows, usage, reservations, mut events, .. } = tx;
         reservations.write_changes(&mut rows);
         events.extend(usage.finish_batch(&mut rows).map(Event::NearQuota));
+        let decoded = rows.take_decoded();
         let mut writes = rows.into_writes();
+        self.decoded = decoded;
         self.registers.hash = extend_hash(self.registers.hash, batch.at_ms, &writes);
         writes.push(Write::Put {
             table: Table::Register,
@@ -436,6 +449,7 @@ impl Machine {
             usage,
             reservations,
             version,
+            decoded: _,
         } = self;
         let tx = Transaction {
             rows,
@@ -478,10 +492,31 @@ fn apply_session_group(
     if let Some(arrivals) = &mut tx.registers.arrivals {
         arrivals.operations += commands.iter().map(Command::weight).sum::<usize>() as u64;
     }
-    let results = commands.iter().map(|command| match command {
+    let mut outcomes = Vec::with_capacity(commands.len());
+    let mut row = records::OUTCOMES.encode_head(&Vec::new(), commands.len());
+    for command in commands.iter() {
+        outcomes.push(apply_session_command(tx, idempotency, command, &mut row)?);
+    }
+    tx.registers.erasures.track_unstored_entries(commands, &outcomes);
+    let steady_ms = tx.steady_ms();
+    sessions.store_outcomes(&mut tx.rows, steady_ms, *session, *sequence, row);
+    Ok(GroupOutcome::Done(outcomes))
+}
+
+/// Applies a command of a session's group, and appends its outcome to `encoded`.
+fn apply_session_command(
+    tx: &mut Transaction,
+    idempotency: &mut IdempotencyStore,
+    command: &Command,
+    encoded: &mut Vec<u8>,
+) -> io::Result<Outcome> {
+    let result = match command {
         Command::One(operation) => Ok(operation.apply(tx)?),
         Command::Several { key: Some(key), operations } => {
-            idempotency.apply_once(tx, key, operations)
+            match idempotency.open_key(tx, key, operations) {
+                Ok(record) => return idempotency.apply_once(tx, key, record, operations, encoded),
+                Err(error) => Err(error),
+            }
         }
         Command::Several { key: None, operations } => {
             let mut results = Vec::with_capacity(operations.len());
@@ -503,12 +538,10 @@ fn apply_session_group(
         | Command::Raise { .. }
         | Command::StartClock { .. }
         | Command::ReportDemands(_) => Err(Rejection::Misplaced.into()),
-    });
-    let outcomes = results.map(into_outcome).collect::<io::Result<Vec<_>>>()?;
-    tx.registers.erasures.track_unstored_entries(commands, &outcomes);
-    let steady_ms = tx.steady_ms();
-    sessions.store_outcomes(&mut tx.rows, steady_ms, *session, *sequence, &outcomes);
-    Ok(GroupOutcome::Done(outcomes))
+    };
+    let outcome = into_outcome(result)?;
+    codec::encode_into(&outcome, encoded);
+    Ok(outcome)
 }
 
 /// Applies a command outside a session. Such commands are safe to apply twice. A second tick finds nothing left to do,

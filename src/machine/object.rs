@@ -86,8 +86,16 @@ impl Namespace {
 
     /// Returns the object called `name`, like workerd's `idFromName`.
     pub fn object(&self, name: &str) -> ObjectRef {
-        let id = ObjectId(self.mac(name.as_bytes()));
-        ObjectRef { namespace: self.id(), id, name: Some(name.to_owned()) }
+        self.object_from_string(name.to_owned())
+    }
+
+    /// Like [`Self::object`], without copying the name.
+    pub fn object_from_string(&self, name: String) -> ObjectRef {
+        ObjectRef {
+            namespace: self.id(),
+            id: ObjectId(self.mac(name.as_bytes())),
+            name: Some(name),
+        }
     }
 
     /// Parses an id of 64 hexadecimal digits in either case, like workerd's `idFromString`.

@@ -4,7 +4,9 @@
 //! [`Overlay`] puts the writes of the current batch on top of the view, so that a command sees the writes of earlier
 //! ones.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,6 +18,8 @@ use serde::de::DeserializeOwned;
 
 use tallykeep_primitives::codec::{self, Format, Record};
 use tallykeep_primitives::corruption::Corruption;
+
+use crate::decoded::{DecodedRows, is_cached};
 
 tallykeep_primitives::named_enum! {
     /// A table of the machine's state: an ordered map from bytes to bytes. Its name is stored on disk.
@@ -112,6 +116,11 @@ pub trait View {
     /// Announces that these rows will probably be read soon, so that the store can load them on an idle core.
     fn prefetch(&self, _rows: Vec<(Table, Vec<u8>)>) {}
 
+    /// Returns how much memory the machine may use to keep rows decoded from one batch to the next, in bytes.
+    fn decoded_cache_bytes(&self) -> usize {
+        0
+    }
+
     /// Reports a corrupt row to the store, and returns the error to pass on to the caller.
     fn report_corruption(&self, error: io::Error) -> io::Error {
         error
@@ -194,7 +203,8 @@ type TableWrites = IndexMap<Vec<u8>, Option<Vec<u8>>, RandomState>;
 pub struct Overlay<'a> {
     view: &'a dyn View,
     rows: [TableWrites; Table::ALL.len()],
-    /// The number of rows to allocate for a table on its first write.
+    decoded: RefCell<DecodedRows>,
+    /// The number of cells or entries to allocate on the first write of one.
     capacity: usize,
     /// The key ranges that the batch has deleted. They belong only to shards that no later command of the batch can
     /// read.
@@ -238,9 +248,21 @@ pub(super) fn corrupt(message: &str) -> io::Error {
 }
 
 impl<'a> Overlay<'a> {
-    /// Creates an overlay for a batch that will write about `capacity` rows per table.
+    /// Creates an overlay for a batch that will write about `capacity` cells or entries.
     pub fn new(view: &'a dyn View, capacity: usize) -> Self {
-        Self { view, rows: Default::default(), capacity, ranges: Vec::new(), undo: None }
+        let decoded = RefCell::default();
+        Self { view, rows: Default::default(), decoded, capacity, ranges: Vec::new(), undo: None }
+    }
+
+    /// Continues with the cache of decoded rows from the previous batch, whose writes the view must contain.
+    pub(super) fn with_decoded(self, mut decoded: DecodedRows) -> Self {
+        decoded.resize(self.view.decoded_cache_bytes());
+        Self { decoded: decoded.into(), ..self }
+    }
+
+    /// Removes the cache of decoded rows, for the next batch.
+    pub(super) fn take_decoded(&mut self) -> DecodedRows {
+        self.decoded.take()
     }
 
     fn table_writes(&mut self, table: Table) -> &mut TableWrites {
@@ -259,6 +281,7 @@ impl<'a> Overlay<'a> {
             return;
         }
         for UndoRecord { table, key, value } in undo.into_iter().rev() {
+            self.decoded.get_mut().take(table, &key);
             match value {
                 Some(value) => self.table_writes(table).insert(key, value),
                 // Always the last row, because rows that were added later are gone already.
@@ -271,7 +294,7 @@ impl<'a> Overlay<'a> {
         let undone = self.undo.is_some().then(|| key.clone());
         let capacity = self.capacity;
         let rows = self.table_writes(table);
-        if rows.is_empty() {
+        if rows.is_empty() && matches!(table, Table::Cell | Table::Entry) {
             rows.reserve(capacity);
         }
         let value = rows.insert(key, value);
@@ -285,16 +308,45 @@ impl<'a> Overlay<'a> {
         self.put(table, key, codec::encode(value));
     }
 
+    /// Reads a row that the caller will probably change, and then pass to [`Self::write_back`].
+    pub(super) fn read_for_update<T: Record + Debug + PartialEq + 'static>(
+        &self,
+        table: Table,
+        key: &[u8],
+    ) -> io::Result<Option<Box<T>>> {
+        let cached = self.decoded.borrow_mut().take(table, key);
+        let Some(value) = cached.and_then(|value| value.downcast().ok()) else {
+            return Ok(read(self, table, key)?.map(Box::new));
+        };
+        debug_assert_eq!(read::<T>(self, table, key)?.as_ref(), Some(&*value), "a cached row");
+        Ok(Some(value))
+    }
+
+    /// Writes a row like [`Self::write`], and keeps its value for the next [`Self::read_for_update`].
+    pub(super) fn write_back<T: Record + Send + Sync + 'static>(
+        &mut self,
+        table: Table,
+        key: Vec<u8>,
+        value: Box<T>,
+    ) {
+        let row = codec::encode(&*value);
+        self.decoded.get_mut().put(table, &key, value, row.len());
+        self.set(table, key, Some(row));
+    }
+
     pub(super) fn put(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
+        self.decoded.get_mut().take(table, &key);
         self.set(table, key, Some(value));
     }
 
     pub(super) fn delete(&mut self, table: Table, key: Vec<u8>) {
+        self.decoded.get_mut().take(table, &key);
         self.set(table, key, None);
     }
 
     /// Deletes a range of rows, including this batch's own. The batch must not read the range again.
     pub(super) fn delete_range(&mut self, table: Table, from: Vec<u8>, to: Vec<u8>) {
+        debug_assert!(!is_cached(table), "decoded rows would outlast the range");
         self.table_writes(table).retain(|key, _| *key < from || *key >= to);
         self.ranges.push((table, from, to));
     }

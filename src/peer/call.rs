@@ -137,9 +137,26 @@ impl Router {
         S: Clone + Send + Sync + 'static,
         F: Future<Output = io::Result<R>> + Send,
     {
+        let format = call.request;
+        self.register_with_decoder(call, state, move |payload| format.decode(&payload), handler);
+    }
+
+    /// Like [`Self::register`], for a handler that needs more of a request than its value, such as its bytes.
+    ///
+    /// # Panics
+    /// If another call has the same kind.
+    pub fn register_with_decoder<S, Q, R: Message, D: Send, F>(
+        &mut self,
+        call: Call<Q, R>,
+        state: &S,
+        decode: impl Fn(Bytes) -> io::Result<D> + Copy + Send + Sync + 'static,
+        handler: impl Fn(S, u64, D) -> F + Copy + Send + Sync + 'static,
+    ) where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = io::Result<R>> + Send,
+    {
         let options @ Options { name, kind, request_bytes_max, .. } = call.options;
         let state = state.clone();
-        let request_format = call.request;
         let reply_format = call.reply;
         let handler = move |from, payload: Bytes| -> ReplyFuture {
             let state = state.clone();
@@ -149,7 +166,7 @@ impl Router {
                     let message = format!("{name} request exceeds {request_bytes_max} bytes");
                     return Err(io::Error::other(message));
                 }
-                let request = request_format.decode(&payload)?;
+                let request = decode(payload)?;
                 Ok(reply_format.encode(&handler(state, from, request).await?))
             })
         };

@@ -62,6 +62,14 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
         encode_versioned(VERSION, value)
     }
 
+    /// Begins the encoding of a value like [`encode_head`], after the version byte.
+    pub fn encode_head(&self, empty: &T, len: usize) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(STACK_BYTES);
+        bytes.push(VERSION);
+        encode_head(empty, len, &mut bytes);
+        bytes
+    }
+
     /// Decodes a value.
     ///
     /// # Errors
@@ -145,8 +153,30 @@ pub fn encode_versioned<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
 
 /// Appends `value`, without a version byte, to `bytes`.
 pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
-    bincode::serde::encode_into_std_write(value, bytes, CONFIG)
+    bincode::serde::encode_into_writer(value, Appender(bytes), CONFIG)
         .expect("encoding our own types cannot fail");
+}
+
+/// Appends to a vector. Unlike bincode's adapter for `io::Write`, it has no errors to convert and no bytes to count.
+struct Appender<'a>(&'a mut Vec<u8>);
+
+impl bincode::enc::write::Writer for Appender<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
+/// Appends `empty`, which ends in an empty list or map, as if that had `len` items. The caller appends the items, and so can
+/// copy those that are already encoded.
+///
+/// # Panics
+/// If the encoding of `empty` does not end in a length of 0.
+pub fn encode_head<T: Serialize>(empty: &T, len: usize, bytes: &mut Vec<u8>) {
+    encode_into(empty, bytes);
+    assert_eq!(bytes.pop(), Some(0), "the value ends in an empty list");
+    encode_into(&len, bytes);
 }
 
 /// Decodes the output of [`encode_into`], or returns `None` if `bytes` are not exactly one value. Allocations are not

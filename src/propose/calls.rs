@@ -2,7 +2,7 @@
 
 use tokio::time::timeout;
 
-use tallykeep_machine::{Group, GroupOutcome};
+use tallykeep_machine::{EncodedGroup, Group, GroupOutcome};
 use tallykeep_peer::Router;
 use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
@@ -17,9 +17,14 @@ tallykeep_peer::calls! {
 
 /// Registers the handlers of the proposal pipeline's calls.
 pub fn add_routes(router: &mut Router, leader: &LeaderQueue) {
-    router.register(FORWARD, leader, async |leader, _, group| {
-        // No caller waits longer than this timeout. It frees the connection's slot for other requests.
-        let outcome = timeout(REQUEST_TIMEOUT, leader.submit(group)).await;
-        Ok(outcome.unwrap_or(Err(SubmitError::Unknown)))
-    });
+    router.register_with_decoder(
+        FORWARD,
+        leader,
+        EncodedGroup::decode,
+        async |leader, _, group| {
+            // No caller waits longer than this timeout. It frees the connection's slot for other requests.
+            let outcome = timeout(REQUEST_TIMEOUT, leader.submit(group)).await;
+            Ok(outcome.unwrap_or(Err(SubmitError::Unknown)))
+        },
+    );
 }

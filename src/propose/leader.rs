@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use tallykeep_machine::{Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES};
-use tallykeep_primitives::codec;
+use tallykeep_machine::{
+    Batch, Command, EncodedGroup, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES,
+};
 use tallykeep_raft::{BatchTime, Leadership, Node, ProposeError};
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_runtime::task_monitor::Tasks;
@@ -34,11 +35,12 @@ pub enum SubmitError {
 
 /// A group in the queue, and the channel for its outcome.
 struct QueuedGroup {
-    group: Group,
-    bytes: usize,
+    group: EncodedGroup,
     is_bulk: bool,
-    reply: oneshot::Sender<Result<GroupOutcome, SubmitError>>,
+    reply: GroupReply,
 }
+
+type GroupReply = oneshot::Sender<Result<GroupOutcome, SubmitError>>;
 
 /// A handle to the leader's queue, which receives the groups of all nodes.
 #[derive(Clone)]
@@ -60,9 +62,13 @@ impl LeaderQueue {
     ///
     /// # Errors
     /// See [`SubmitError`].
-    pub async fn submit(&self, group: Group) -> Result<GroupOutcome, SubmitError> {
-        let bytes = codec::encoded_len(&group);
-        let is_bulk = bytes > BULK_BYTES_MIN && group.commands.first().is_some_and(super::is_bulk);
+    pub async fn submit(
+        &self,
+        group: impl Into<EncodedGroup>,
+    ) -> Result<GroupOutcome, SubmitError> {
+        let group = group.into();
+        let is_bulk = group.size_bytes() > BULK_BYTES_MIN
+            && group.commands.first().is_some_and(super::is_bulk);
         let _permit = match is_bulk {
             true => {
                 let commit_wait = self.node.majority_round_trip();
@@ -72,7 +78,7 @@ impl LeaderQueue {
             false => None,
         };
         let (reply, outcome) = oneshot::channel();
-        let queued = QueuedGroup { group, bytes, is_bulk, reply };
+        let queued = QueuedGroup { group, is_bulk, reply };
         self.queue.try_send(queued).map_err(|_| SubmitError::Overloaded)?;
         outcome.await.unwrap_or(Err(SubmitError::Unknown))
     }
@@ -102,7 +108,10 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
         if submitted.is_empty() {
             continue;
         }
-        let groups: Vec<_> = submitted.iter().map(|submitted| submitted.group.clone()).collect();
+        let is_bulk = submitted[0].is_bulk;
+        let (groups, replies): (Vec<_>, Vec<_>) =
+            submitted.into_iter().map(|submitted| (submitted.group, submitted.reply)).unzip();
+        let bytes = groups.iter().map(EncodedGroup::size_bytes).sum();
         let next_expected = ExpectedGroups::after(&groups);
         // A batch that moves the clock is in flight alone, because the time of the next one depends on its result.
         let is_alone = !node.is_time_known() || groups.iter().any(sets_clock);
@@ -112,13 +121,12 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
         let began = Instant::now();
         let appended = window.drive_until(append_batch(&node, groups)).await;
         let starts_clock = appended.as_ref().is_ok_and(|(stamp, _)| stamp.start_at_ms.is_some());
-        let bytes = submitted.iter().map(|submitted| submitted.bytes).sum();
         // A bulk batch behind only small ones counts as alone, so that the next checks need not wait until it is applied.
-        let is_lone_bulk = submitted[0].is_bulk && (window.is_empty() || window.may_overlap());
+        let is_lone_bulk = is_bulk && (window.is_empty() || window.may_overlap());
         window.push(bytes, async move {
             let outcome = async { appended?.1.await }.await;
-            record_metrics(submitted.len(), began, &outcome);
-            reply_all(submitted, outcome);
+            record_metrics(replies.len(), began, &outcome);
+            reply_all(replies, outcome);
             bytes
         });
         if is_alone || starts_clock {
@@ -135,7 +143,7 @@ async fn propose_batches(node: Node, mut waiting: mpsc::Receiver<QueuedGroup>) {
     }
 }
 
-fn sets_clock(group: &Group) -> bool {
+fn sets_clock(group: &EncodedGroup) -> bool {
     let mut operations = group.commands.iter().flat_map(Command::operations);
     operations.any(|operation| matches!(operation, Operation::SetClock { .. }))
 }
@@ -163,7 +171,7 @@ struct ExpectedGroups {
 
 impl ExpectedGroups {
     /// Expects the clients of `batch` to continue, unless they sent only one command.
-    fn after(batch: &[Group]) -> Self {
+    fn after(batch: &[EncodedGroup]) -> Self {
         let of_clients = || batch.iter().filter(|group| group.session != NO_SESSION);
         let commands = of_clients().map(|group| group.commands.len()).sum();
         if commands <= 1 {
@@ -195,7 +203,7 @@ async fn collect_batch(
     waiting: &mut mpsc::Receiver<QueuedGroup>,
     mut expected: ExpectedGroups,
 ) -> Vec<QueuedGroup> {
-    let mut bytes = first.bytes;
+    let mut bytes = first.group.size_bytes();
     expected.record_arrival(&first.group);
     let mut submitted = vec![first];
     while submitted.len() < BATCH_GROUPS_MAX
@@ -210,7 +218,7 @@ async fn collect_batch(
             },
             (Err(_), None) => break,
         };
-        bytes += next.bytes;
+        bytes += next.group.size_bytes();
         expected.record_arrival(&next.group);
         submitted.push(next);
     }
@@ -221,7 +229,7 @@ async fn collect_batch(
 /// order.
 async fn append_batch(
     node: &Node,
-    mut groups: Vec<Group>,
+    mut groups: Vec<EncodedGroup>,
 ) -> Result<(BatchTime, impl Future<Output = Result<Vec<GroupOutcome>, ProposeError>>), ProposeError>
 {
     let Leadership::Local { term } = node.leadership() else {
@@ -245,11 +253,12 @@ async fn append_batch(
     let stamp = node.next_batch_time(term).await.ok_or(ProposeError::NotLeader)?;
     if let Some(at_ms) = stamp.start_at_ms {
         let incarnation = node.identity().incarnation().map(u128::from);
-        groups.insert(0, Group::outside_session(vec![Command::StartClock { at_ms, incarnation }]));
+        let start = Group::outside_session(vec![Command::StartClock { at_ms, incarnation }]);
+        groups.insert(0, start.into());
     }
     let mut random = [0; RANDOM_BYTES];
     rand::rng().fill(&mut random);
-    let batch = Batch { at_ms: stamp.steady_ms, random, groups }.encode();
+    let batch = Batch::assemble(stamp.steady_ms, random, &groups);
     metrics().batch_bytes.inc_by(batch.len() as u64);
     let applied = node.propose(term, batch).await?;
     Ok((stamp, async move {
@@ -276,20 +285,20 @@ fn record_metrics<T>(groups: usize, began: Instant, outcome: &Result<T, ProposeE
     metrics.batches.with_label_values(&[label]).inc();
 }
 
-fn reply_all(submitted: Vec<QueuedGroup>, outcome: Result<Vec<GroupOutcome>, ProposeError>) {
+fn reply_all(replies: Vec<GroupReply>, outcome: Result<Vec<GroupOutcome>, ProposeError>) {
     let error = match outcome {
         Ok(outcomes) => {
-            for (submitted, outcome) in submitted.into_iter().zip(outcomes) {
+            for (reply, outcome) in replies.into_iter().zip(outcomes) {
                 // The receiver is gone if the node has given up.
-                let _ = submitted.reply.send(Ok(outcome));
+                let _ = reply.send(Ok(outcome));
             }
             return;
         }
         Err(ProposeError::Unknown) => SubmitError::Unknown,
         Err(ProposeError::NotLeader | ProposeError::Stopped) => SubmitError::NotLeader,
     };
-    for submitted in submitted {
-        let _ = submitted.reply.send(Err(error));
+    for reply in replies {
+        let _ = reply.send(Err(error));
     }
 }
 
@@ -298,8 +307,8 @@ mod tests {
     use super::*;
 
     /// Builds a group from its session and its number of commands.
-    fn build_group((session, commands): (u64, usize)) -> Group {
-        Group { session, ..Group::outside_session(vec![Command::Tick; commands]) }
+    fn build_group((session, commands): (u64, usize)) -> EncodedGroup {
+        Group { session, ..Group::outside_session(vec![Command::Tick; commands]) }.into()
     }
 
     /// Returns true if the leader waits for more after the batch `last`, although the groups `earlier` were queued during
@@ -312,7 +321,7 @@ mod tests {
         let (queue, mut waiting) = mpsc::channel(8);
         for group in earlier.iter().chain(later).copied().map(build_group) {
             let reply = oneshot::channel().0;
-            assert!(queue.try_send(QueuedGroup { group, bytes: 1, is_bulk: false, reply }).is_ok());
+            assert!(queue.try_send(QueuedGroup { group, is_bulk: false, reply }).is_ok());
         }
         let began = Instant::now();
         let expected = ExpectedGroups {

@@ -2,7 +2,7 @@
 //!
 //! This module builds the JSON of an entry once, when the entry is applied. The JSON is stored and never built again.
 
-use std::io::Write;
+use core::fmt::NumBuffer;
 
 use uuid::Uuid;
 
@@ -37,12 +37,10 @@ pub fn entry_id(body: &[u8]) -> &[u8] {
 
 /// Builds an entry's JSON: `{"id":"…","timestamp":…,` followed by the fields that the client sent.
 pub(crate) fn build_body(id: [u8; 16], at_ms: u64, fields: &[u8]) -> Vec<u8> {
-    let mut body = Vec::with_capacity(fields.len() + 80);
-    write!(body, "{{\"id\":\"{}\",\"timestamp\":{at_ms},", Uuid::from_bytes(id))
-        .expect("writing to a Vec cannot fail");
-    body.extend_from_slice(fields);
-    body.push(b'}');
-    body
+    let (mut id_buffer, mut time_buffer) = (Uuid::encode_buffer(), NumBuffer::new());
+    let id = Uuid::from_bytes(id).hyphenated().encode_lower(&mut id_buffer).as_bytes();
+    let at_ms = at_ms.format_into(&mut time_buffer).as_bytes();
+    [br#"{"id":""#, id, br#"","timestamp":"#, at_ms, b",", fields, b"}"].concat()
 }
 
 /// Returns the shard of the UTC day of `at_ms` (ms since the Unix epoch), and that day in days since the Unix epoch.

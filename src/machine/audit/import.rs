@@ -52,7 +52,7 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
             let conflict = ImportStatus::Rejected(Rejection::ImportConflict);
             return Ok(if *body == &entry.body { ImportStatus::Present } else { conflict });
         }
-        let known = audit::find_object(&tx.rows, &entry.object)?;
+        let known = audit::find_for_append(tx, &entry.object)?;
         let mut begins_run = false;
         if let Some(record) = &known {
             let ObjectState::Shard(shard) = &record.state else {
@@ -71,7 +71,8 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         if let Some(&rejection) = full.get(&object) {
             return Ok(ImportStatus::Rejected(rejection));
         }
-        if let Err(rejection) = audit::check_append(tx, &entry.object, known.as_ref(), &entry.body)
+        if let Err(rejection) =
+            audit::check_append(tx, &entry.object, known.as_deref(), &entry.body)
         {
             // Later entries are rejected too: if a smaller one were added, this entry would need another run.
             full.insert(object, rejection);
@@ -101,7 +102,7 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         let indexed = indexed.each_ref().map(Option::as_deref);
         let entry = EntryRecord::new(*at_ms, indexed, tx.entry_salt(body), body);
         let entry = EntryRecord { imported_ms: Some(now_ms), ..entry };
-        let is_shard = audit::append(tx, &mut record, object, Some(*day), entry)?;
+        let is_shard = audit::append(tx, record, object, Some(*day), entry)?;
         assert!(is_shard, "the object must be a shard");
         grown.insert(key);
         Ok(ImportStatus::Added)

@@ -27,9 +27,8 @@ pub fn object_ref() -> ObjectRef {
 pub(crate) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
     let object = object_ref();
     let now_ms = tx.now_ms();
-    let known = audit::find_object(&tx.rows, &object)?;
-    let mut record =
-        known.unwrap_or_else(|| audit::new_shard_record(now_ms, NUMBER, &object, now_ms));
+    let known = audit::find_for_append(tx, &object)?;
+    let record = known.unwrap_or_else(|| audit::new_shard_record(now_ms, NUMBER, &object, now_ms));
     let sequence = match &record.state {
         ObjectState::Shard(shard) => shard.next_sequence,
         ObjectState::Limiter(_) => 0,
@@ -42,7 +41,7 @@ pub(crate) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
     let entry =
         EntryRecord::new(now_ms, system_fields(LEDGER, action), tx.entry_salt(&body), &body);
     // The object is always a shard: no name hashes to this id, so no client can create a limiter there.
-    audit::append(tx, &mut record, &object, None, entry)?;
+    audit::append(tx, record, &object, None, entry)?;
     Ok(sequence)
 }
 

@@ -58,15 +58,15 @@ pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> ApplyResult<Outcome> 
     let (object, day) = resolve_shard(tx, &new.shard);
     let id = tx.next_entry_id();
     let body = entry::build_body(id, now_ms, &new.fields);
-    let known = find_object(&tx.rows, &object)?;
-    check_append(tx, &object, known.as_ref(), &body)?;
-    let mut record = match known {
+    let known = find_for_append(tx, &object)?;
+    check_append(tx, &object, known.as_deref(), &body)?;
+    let record = match known {
         Some(record) => record,
         None => create_shard(tx, now_ms, &object)?,
     };
     let indexed = new.indexed.each_ref().map(Option::as_deref);
     let entry = EntryRecord::new(now_ms, indexed, tx.entry_salt(&body), &body);
-    if !append(tx, &mut record, &object, day, entry)? {
+    if !append(tx, record, &object, day, entry)? {
         return Err(Rejection::OtherClass.into());
     }
     Ok(Outcome::Logged { id })
@@ -115,6 +115,14 @@ pub fn find_object(view: &dyn View, object: &ObjectRef) -> io::Result<Option<Obj
     read(view, Table::Object, &keys::object(object))
 }
 
+/// Reads an object's record like [`find_object`], in order to pass it to [`append`].
+pub(super) fn find_for_append(
+    tx: &Transaction,
+    object: &ObjectRef,
+) -> io::Result<Option<Box<ObjectRecord>>> {
+    tx.rows.read_for_update(Table::Object, &keys::object(object))
+}
+
 /// Reads an object's shard. Returns `None` if the object does not exist or is a limiter.
 ///
 /// # Errors
@@ -131,7 +139,7 @@ pub(super) fn create_shard(
     tx: &mut Transaction,
     first_ms: u64,
     object: &ObjectRef,
-) -> io::Result<ObjectRecord> {
+) -> io::Result<Box<ObjectRecord>> {
     tx.registers.shards += 1;
     let number = tx.registers.shards;
     let alarm = keys::shard_alarm(first_ms, &keys::object(object));
@@ -147,17 +155,17 @@ pub(super) fn new_shard_record(
     number: u64,
     object: &ObjectRef,
     first_ms: u64,
-) -> ObjectRecord {
+) -> Box<ObjectRecord> {
     let title = object.title();
     let shard = Shard { number, title, first_ms, last_ms: first_ms, ..Shard::default() };
-    ObjectRecord { name: None, created_ms, state: ObjectState::Shard(shard) }
+    Box::new(ObjectRecord { name: None, created_ms, state: ObjectState::Shard(shard) })
 }
 
 /// Appends an entry to a shard, and returns `false` if the object is not a shard. The first entry of a day seals the
 /// shards of earlier days.
 pub(super) fn append(
     tx: &mut Transaction,
-    record: &mut ObjectRecord,
+    mut record: Box<ObjectRecord>,
     object: &ObjectRef,
     day: Option<u32>,
     entry: EntryRecord<'_>,
@@ -204,7 +212,7 @@ pub(super) fn append(
     tx.usage.warn_near_quota(&tx.settings.quotas, object, before, after);
     let key = keys::object(object);
     head::mark_changed(tx, &key, shard, Some(entry.at_ms));
-    tx.rows.write(Table::Object, key, record);
+    tx.rows.write_back(Table::Object, key, record);
     Ok(true)
 }
 

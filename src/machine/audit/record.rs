@@ -11,6 +11,9 @@ use super::entry::entry_id;
 use super::fields::IndexedFields;
 use crate::table::corrupt;
 
+/// The usual size of an encoded record without its body.
+const METADATA_BYTES: usize = 128;
+
 /// An audit entry and its metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryRecord<'a> {
@@ -50,7 +53,7 @@ impl<'a> EntryRecord<'a> {
 
     /// Encodes the record as a row value with a checksum.
     pub fn encode(&self) -> Vec<u8> {
-        let mut row = Vec::with_capacity(codec::encoded_len(self) + size_of::<u32>());
+        let mut row = Vec::with_capacity(self.body.len() + METADATA_BYTES);
         codec::encode_into(self, &mut row);
         append_checksum(row)
     }

@@ -12,6 +12,7 @@ use crate::error::{ApplyResult, into_outcome};
 use crate::format::CANCELLABLE_MS_MAX;
 use crate::limits::billing;
 use crate::outcome::{Decision, OperationResult, Outcome, Rejection};
+use crate::table::Table;
 
 /// Applies a cancellation. The outcome has one result for each of its positions.
 pub(crate) fn cancel(
@@ -51,7 +52,9 @@ pub(crate) fn cancel(
         results.push(OperationResult { outcome, replayed });
     }
     if !record.outcomes.is_empty() {
-        store.write_record(tx, &key.id, &record, stored_count);
+        tx.rows.write(Table::Key, key.id.to_vec(), &record);
+        let new_count = record.outcomes.len() - stored_count;
+        store.count_outcomes(tx, &key.id, &record, stored_count, new_count);
     }
     Ok(Outcome::Several(results))
 }

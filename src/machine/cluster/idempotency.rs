@@ -23,6 +23,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::bounds;
+use tallykeep_primitives::codec::{self, Record};
 
 use crate::audit::redaction;
 use crate::command::{IdempotencyKey, Operation, Reserve};
@@ -38,6 +39,8 @@ use crate::{SteadyMs, Transaction};
 
 /// Maximum number of idempotency keys that one row of the alarm table schedules for removal.
 const ALARM_KEYS_MAX: usize = 64;
+/// The usual size of an encoded outcome.
+const OUTCOME_BYTES: usize = 64;
 
 /// The stored record of an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -178,6 +181,14 @@ fn as_reservation(operation: &Operation) -> Option<&Reserve> {
     if let Operation::CheckAll(all) = operation { all.reserve.as_ref() } else { None }
 }
 
+/// Returns what a repeated `operation` gets for its stored `outcome`.
+fn replay(tx: &mut Transaction, operation: &Operation, outcome: &Outcome) -> io::Result<Outcome> {
+    if let (Operation::Log(new), Outcome::Logged { id }) = (operation, outcome) {
+        redaction::erase_if_redacted(tx, new, *id)?;
+    }
+    into_outcome(reservation::replay_outcome(tx, outcome.clone()))
+}
+
 /// Returns true if `outcome` is a denial that a repeated request must get too.
 fn is_final_denial(
     tx: &Transaction,
@@ -210,34 +221,57 @@ impl IdempotencyStore {
         Ok(Self { totals: KeyTotals::load(view)?, added: BTreeMap::new() })
     }
 
-    /// Executes the operations that have no stored result under the key, and stores their results.
+    /// Returns the record of `key`, unless the key cannot be used for `operations`.
+    pub(crate) fn open_key(
+        &mut self,
+        tx: &Transaction,
+        key: &IdempotencyKey,
+        operations: &[Operation],
+    ) -> ApplyResult<KeyRecord> {
+        let record = KeyRecord::load_or_create(tx, key, operations)?;
+        self.check_capacity(tx, &record, operations.len() - record.outcomes.len())?;
+        Ok(record)
+    }
+
+    /// Executes the operations that have no result in `record`, which [`Self::open_key`] has returned, and stores their
+    /// results. Appends the outcome to `encoded`, from which the key's row copies its parts.
     pub(crate) fn apply_once(
         &mut self,
         tx: &mut Transaction,
         key: &IdempotencyKey,
+        mut record: KeyRecord,
         operations: &[Operation],
-    ) -> ApplyResult<Outcome> {
-        let mut record = KeyRecord::load_or_create(tx, key, operations)?;
-        let stored_count = record.outcomes.len();
-        self.check_capacity(tx, &record, operations.len() - stored_count)?;
+        encoded: &mut Vec<u8>,
+    ) -> io::Result<Outcome> {
+        let stored = std::mem::take(&mut record.outcomes);
+        let mut kept = Vec::with_capacity(operations.len() * OUTCOME_BYTES);
+        let mut new_count = 0;
         let mut results = Vec::with_capacity(operations.len());
-        for (position, operation) in (0..).zip(operations) {
-            if let Some(outcome) = record.outcomes.get(&position) {
-                if let (Operation::Log(new), Outcome::Logged { id }) = (operation, outcome) {
-                    redaction::erase_if_redacted(tx, new, *id)?;
-                }
-                let outcome = into_outcome(reservation::replay_outcome(tx, outcome.clone()))?;
-                results.push(OperationResult { outcome, replayed: true });
-                continue;
+        codec::encode_head(&Outcome::Several(Vec::new()), operations.len(), encoded);
+        for (position, operation) in (0_u32..).zip(operations) {
+            let known = stored.get(&position);
+            let outcome = match known {
+                Some(outcome) => replay(tx, operation, outcome)?,
+                None => operation.apply(tx)?,
+            };
+            let start = encoded.len();
+            codec::encode_into(&outcome, encoded);
+            if let Some(outcome) = known {
+                codec::encode_into(&(position, outcome), &mut kept);
+            } else if outcome.must_be_stored() || is_final_denial(tx, key, operation, &outcome)? {
+                codec::encode_into(&position, &mut kept);
+                kept.extend_from_slice(&encoded[start..]);
+                new_count += 1;
             }
-            let outcome = operation.apply(tx)?;
-            if outcome.must_be_stored() || is_final_denial(tx, key, operation, &outcome)? {
-                record.outcomes.insert(position, outcome.clone());
-            }
-            results.push(OperationResult { outcome, replayed: false });
+            let replayed = known.is_some();
+            codec::encode_into(&replayed, encoded);
+            results.push(OperationResult { outcome, replayed });
         }
-        if record.outcomes.len() > stored_count {
-            self.write_record(tx, &key.id, &record, stored_count);
+        if new_count > 0 {
+            let mut row = KeyRecord::FORMAT.encode_head(&record, stored.len() + new_count);
+            row.append(&mut kept);
+            tx.rows.put(Table::Key, key.id.to_vec(), row);
+            self.count_outcomes(tx, &key.id, &record, stored.len(), new_count);
         }
         Ok(Outcome::Several(results))
     }
@@ -265,16 +299,16 @@ impl IdempotencyStore {
         Ok(())
     }
 
-    /// Stores a record that had `stored_count` outcomes when [`Self::check_capacity`] accepted it.
-    pub(super) fn write_record(
+    /// Counts the `new_count` outcomes that a key with `stored_count` has gained, after [`Self::check_capacity`].
+    pub(super) fn count_outcomes(
         &mut self,
-        tx: &mut Transaction,
+        tx: &Transaction,
         id: &[u8; 16],
         record: &KeyRecord,
         stored_count: usize,
+        new_count: usize,
     ) {
-        tx.rows.write(Table::Key, id.to_vec(), record);
-        let new_count = (record.outcomes.len() - stored_count) as u64;
+        let new_count = new_count as u64;
         if new_count > 0 {
             let pending = self.added.get_mut(&record.client).expect("the capacity was checked");
             let ids = pending.ids.entry(record.removed_ms).or_default();

@@ -98,17 +98,17 @@ impl Sessions {
         Ok(if has_capacity || is_oldest { GroupStatus::New } else { GroupStatus::Full })
     }
 
-    /// Stores the outcomes of a group for which [`Self::group_status`] returned `New`.
+    /// Stores the encoded outcomes of a group for which [`Self::group_status`] returned `New`.
     pub(crate) fn store_outcomes(
         &mut self,
         rows: &mut Overlay,
         steady_ms: SteadyMs,
         session: u64,
         sequence: u64,
-        outcomes: &Vec<Outcome>,
+        outcomes: Vec<u8>,
     ) {
         let Some((record, kept)) = self.open.get_mut(&session) else { return };
-        rows.put(Table::Outcome, keys::outcome_key(session, sequence), OUTCOMES.encode(outcomes));
+        rows.put(Table::Outcome, keys::outcome_key(session, sequence), outcomes);
         kept.insert(sequence);
         record.used_ms = steady_ms;
         rows.write(Table::Session, keys::session_key(session), record);

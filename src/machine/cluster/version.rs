@@ -1,7 +1,7 @@
 //! Versions of the log, so that a cluster can be upgraded one node at a time.
 //!
 //! A build supports the commands up to [`VERSION_MAX`]. The state contains the newest version that the cluster's log
-//! may currently use. The leader raises it ([`Command::Raise`]) once every node accepts a newer one. The first byte of
+//! may currently use. The leader raises it ([`Command::Raise`](crate::Command::Raise)) once every node accepts a newer one. The first byte of
 //! a batch is the newest version among its commands, so a build that does not support that version returns an error
 //! instead of misreading the batch.
 
@@ -9,7 +9,7 @@ use std::io;
 
 use tallykeep_primitives::codec;
 
-use crate::command::{Batch, Command};
+use crate::command::Batch;
 use crate::error::ApplyResult;
 use crate::limits::{billing, caps};
 use crate::outcome::Outcome;
@@ -64,15 +64,6 @@ pub fn check_state_version(view: &dyn View, max: u8) -> io::Result<()> {
 }
 
 impl Batch {
-    /// Encodes the batch, with the newest version that one of its commands requires.
-    pub fn encode(&self) -> Vec<u8> {
-        let commands = self.groups.iter().flat_map(|group| group.commands.iter());
-        codec::encode_versioned(
-            commands.map(Command::min_version).max().unwrap_or(VERSION_MIN),
-            self,
-        )
-    }
-
     /// Decodes a batch that the leader encoded. Fails if the batch has a later version than `max`.
     ///
     /// # Errors
@@ -107,7 +98,7 @@ mod tests {
     use super::*;
     use crate::SteadyMs;
     use crate::tests::memory::Memory;
-    use crate::{Group, GroupOutcome, Machine, RANDOM_BYTES};
+    use crate::{Command, Group, GroupOutcome, Machine, RANDOM_BYTES};
 
     fn raise(to: u8) -> Batch {
         let group = Group::outside_session(vec![Command::Raise { version: to }]);

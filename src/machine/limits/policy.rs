@@ -14,6 +14,7 @@
 //!   revision twice knows that nothing has changed in between.
 
 use std::io;
+use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,9 @@ use tallykeep_primitives::usage::Action;
 use tallykeep_primitives::{binary_layout, codec};
 
 use super::billing::TypeTotals;
+use super::limiter::Rule;
 use super::schedule::Task;
+use super::terms::TermsRecord;
 use super::{caps, plan, usage_log};
 use crate::command::SetPolicy;
 use crate::error::ApplyResult;
@@ -251,6 +254,13 @@ pub fn find_with_placeholder(
     read(view, Table::Register, &keys::policy_key(namespace, type_))
 }
 
+/// A policy or a placeholder that a batch has read.
+pub(crate) struct CachedPolicy {
+    pub(super) record: PolicyRecord,
+    /// The rule of all identifiers without terms.
+    pub(super) rule: Rc<Rule<'static>>,
+}
+
 /// Returns the policy or the placeholder of a type, if there is one and it satisfies `is_wanted`. The row is read only once
 /// in a batch.
 pub(super) fn find_cached(
@@ -258,13 +268,21 @@ pub(super) fn find_cached(
     namespace: NamespaceId,
     type_: &str,
     is_wanted: impl Fn(&PolicyRecord) -> bool,
-) -> io::Result<Option<PolicyRecord>> {
+) -> io::Result<Option<Rc<CachedPolicy>>> {
     let mut cache = tx.policies.borrow_mut();
-    let records = cache.entry(namespace).or_default();
-    if !records.contains_key(type_) {
-        records.insert(type_.to_owned(), find_with_placeholder(&tx.rows, namespace, type_)?);
-    }
-    Ok(records[type_].as_ref().filter(|record| is_wanted(record)).cloned())
+    let policies = cache.entry(namespace).or_default();
+    let policy = match policies.get(type_) {
+        Some(policy) => policy,
+        None => {
+            let mut policy = None;
+            if let Some(record) = find_with_placeholder(&tx.rows, namespace, type_)? {
+                let rule = Rc::new(Rule::new(&tx.rows, record.clone(), TermsRecord::default())?);
+                policy = Some(Rc::new(CachedPolicy { record, rule }));
+            }
+            policies.entry(type_.to_owned()).or_insert(policy)
+        }
+    };
+    Ok(policy.as_ref().filter(|policy| is_wanted(&policy.record)).cloned())
 }
 
 /// Stores or deletes the row of a policy. All such writes must use this function, which clears the cache of [`find_cached`].

@@ -93,7 +93,7 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetTerms) -> ApplyResult<Outcome> 
 
     // The account is loaded before the new terms are stored, because the periods that end by now do so under the old ones.
     let mut billed = LoadedAccount::read(tx, *namespace, type_, identifier)?;
-    billed.refresh_allowances(&tx.rows)?;
+    billed.refresh_allowances(tx)?;
     let mut record = TermsRecord { terms, updated_ms: now_ms };
     let rule = Rule::new(&tx.rows, policy.clone(), record.clone())?;
     let ends_period = billed.apply_rule(&rule);

@@ -32,7 +32,7 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
         _ => now_ms,
     };
     let (object, day) = tx.daily_shard(&KEY, day_ms);
-    let mut record = match audit::find_object(&tx.rows, &object)? {
+    let record = match audit::find_for_append(tx, &object)? {
         Some(record) => record,
         None => audit::create_shard(tx, now_ms, &object)?,
     };
@@ -40,7 +40,7 @@ pub(crate) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
     let mut indexed = system_fields(&new.r#type, new.action.name());
     indexed[Field::UserId as usize] = Some(&*new.user_id).filter(|id| !id.is_empty());
     let entry = EntryRecord::new(now_ms, indexed, tx.entry_salt(&body), &body);
-    let is_shard = audit::append(tx, &mut record, &object, Some(day), entry)?;
+    let is_shard = audit::append(tx, record, &object, Some(day), entry)?;
     if !is_shard {
         return Err(corrupt("a usage log is a limiter"));
     }

@@ -108,11 +108,12 @@ impl CurrentState {
         for (table, resident) in RESIDENTS.into_iter().zip(&mut residents) {
             *resident = ResidentTable::new(load_resident_rows(&db, table)?);
         }
+        let cell_cache_bytes = options.limiter_cache_bytes - options.decoded_cache_bytes();
         Ok(Self {
             db: Arc::new(db),
             // In the order of `CACHED`. The reservation cache is small: most reservations are settled soon and rarely
             // read again, and memory outside the CPU caches costs more than a row in RocksDB.
-            cached: [options.limiter_cache_bytes, RESERVATION_CACHE_BYTES].map(RowCache::new),
+            cached: [cell_cache_bytes, RESERVATION_CACHE_BYTES].map(RowCache::new),
             residents,
             terms: TermsCache::new(options.terms_cache_bytes()),
             marks,

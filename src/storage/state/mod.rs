@@ -60,7 +60,7 @@ pub struct StateOptions {
     pub block_cache_bytes: usize,
     /// Limit for the memtables of all tables together. During a flush they may use 50% more.
     pub write_buffer_bytes: usize,
-    /// Size of the cache for limiter cells.
+    /// Size of the caches for limiter cells, encoded and decoded.
     pub limiter_cache_bytes: usize,
 }
 
@@ -68,6 +68,11 @@ impl StateOptions {
     /// Returns the part of `block_cache_bytes` that caches the rows of terms.
     fn terms_cache_bytes(&self) -> usize {
         self.block_cache_bytes / 8
+    }
+
+    /// Returns the part of `limiter_cache_bytes` in which the state machine keeps rows decoded.
+    fn decoded_cache_bytes(&self) -> usize {
+        self.limiter_cache_bytes / 8
     }
 }
 
@@ -645,6 +650,10 @@ impl View for StateStore {
             rows.truncate(limit);
         }
         Ok(rows)
+    }
+
+    fn decoded_cache_bytes(&self) -> usize {
+        self.shared().options.decoded_cache_bytes()
     }
 }
 

@@ -271,9 +271,10 @@ impl Meter {
     /// Adopts the limit and the plan that apply at `now_ms` (rule 17). Returns true if that has ended the open period.
     pub(super) fn set_limit(&mut self, limit: &Limit, plan: &Option<String>, now_ms: u64) -> bool {
         self.plan.clone_from(plan);
-        let has_new_window = !limit.shares_counter(&self.limit);
+        let is_changed = self.limit != *limit;
+        let has_new_window = is_changed && !limit.shares_counter(&self.limit);
         let has_higher_cap = limit.overage_cap() > self.limit.overage_cap();
-        if self.limit != *limit {
+        if is_changed {
             self.limit.clone_from(limit);
         }
         let Some(index) = self.periods.iter().position(|period| period.contains(now_ms)) else {
@@ -431,6 +432,7 @@ impl LoadedMeter<'_> {
         if at_ms < next_start_ms {
             let previous_end_ms = periods[..index].last().map_or(0, |previous| previous.end_ms);
             let period = self.load_or_create_period(at_ms, previous_end_ms..next_start_ms)?;
+            self.meter.periods.reserve_exact(1);
             self.meter.periods.insert(index, period);
         }
         Ok(index)

@@ -20,6 +20,7 @@ mod months;
 mod refund;
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::{io, mem};
 
 use serde::{Deserialize, Serialize};
@@ -258,7 +259,7 @@ impl Account {
 
 /// An account, loaded for an operation. Changes take effect only in [`Self::write`].
 pub(super) struct LoadedAccount<'a> {
-    pub(super) account: Account,
+    pub(super) account: Box<Account>,
     namespace: NamespaceId,
     identifier: &'a str,
     key: Vec<u8>,
@@ -285,9 +286,19 @@ impl<'a> LoadedAccount<'a> {
         identifier: &'a str,
     ) -> io::Result<Self> {
         let key = tx.account_key(namespace, type_, identifier);
-        let stored: Option<Account> = read(&tx.rows, Table::Cell, &key)?;
+        let stored = tx.rows.read_for_update::<Account>(Table::Cell, &key)?;
         let was_stored = stored.is_some();
-        let account = stored.unwrap_or_else(|| Account { type_: type_.into(), meters: Vec::new() });
+        let account =
+            stored.unwrap_or_else(|| Box::new(Account { type_: type_.into(), meters: Vec::new() }));
+        Self::new(tx, (namespace, identifier, key), account, was_stored)
+    }
+
+    fn new(
+        tx: &Transaction,
+        (namespace, identifier, key): (NamespaceId, &'a str, Vec<u8>),
+        account: Box<Account>,
+        was_stored: bool,
+    ) -> io::Result<Self> {
         let mut billed = Self {
             namespace,
             identifier,
@@ -306,20 +317,22 @@ impl<'a> LoadedAccount<'a> {
             let mut loaded = billed.meter_at(&tx.rows, index);
             loaded.correct_times()?;
             loaded.expire_grants(tx.confirmed_ms())?;
-            billed.end_past_periods(&tx.rows, index)?;
+            billed.end_past_periods(tx, index)?;
         }
 
         // An expiry or a new period may cause an alert, which must follow the current terms.
         if billed.due_ms.is_some_and(|due_ms| due_ms <= billed.now_ms) {
-            billed.refresh_allowances(&tx.rows)?;
+            billed.refresh_allowances(tx)?;
         }
         Ok(billed)
     }
 
     /// Adopts the allowances and the plan that apply now, which may have changed without a request. It ends no period.
-    pub(super) fn refresh_allowances(&mut self, view: &dyn View) -> io::Result<()> {
-        let Account { type_, meters } = &mut self.account;
-        if let Some(rule) = Rule::load(view, self.namespace, type_, self.identifier, self.now_ms)? {
+    pub(super) fn refresh_allowances(&mut self, tx: &Transaction) -> io::Result<()> {
+        let Account { type_, meters } = &mut *self.account;
+        if let Some(rule) =
+            Rule::load_cached(tx, self.namespace, type_, self.identifier, self.now_ms)?
+        {
             for meter in meters {
                 if let Some(limit) = rule.find_by_counter(&meter.limit) {
                     meter.set_limit(limit, &rule.terms.plan, self.now_ms);
@@ -330,8 +343,8 @@ impl<'a> LoadedAccount<'a> {
     }
 
     /// Marks the past periods of the meter at `index` as ended, which makes their allowances and plans final.
-    fn end_past_periods(&mut self, view: &dyn View, index: usize) -> io::Result<()> {
-        let Account { type_, meters } = &mut self.account;
+    fn end_past_periods(&mut self, tx: &Transaction, index: usize) -> io::Result<()> {
+        let Account { type_, meters } = &mut *self.account;
         let meter = &mut meters[index];
         for position in 0..meter.periods.len() {
             let period = &mut meter.periods[position];
@@ -339,7 +352,8 @@ impl<'a> LoadedAccount<'a> {
                 continue;
             }
             // The plan may have changed between the period's last request and its end.
-            let rule = Rule::load(view, self.namespace, type_, self.identifier, period.end_ms - 1)?;
+            let rule =
+                Rule::load_cached(tx, self.namespace, type_, self.identifier, period.end_ms - 1)?;
             let mut ended_under = None;
             if let Some(rule) = rule
                 && rule.changed_ms < period.end_ms
@@ -394,6 +408,8 @@ impl<'a> LoadedAccount<'a> {
         let index = match meters.iter().position(|meter| meter.limit.name == limit.name) {
             Some(index) => index,
             None => {
+                // The account may stay decoded, and spare capacity would not count towards the cache's size.
+                meters.reserve_exact(1);
                 meters.push(Meter::new(current.unwrap_or(limit).clone()));
                 meters.len() - 1
             }
@@ -480,7 +496,7 @@ impl<'a> LoadedAccount<'a> {
             tx.rows.write(Table::Register, keys::BILLING.to_vec(), &record);
         }
         if is_stored {
-            tx.rows.write(Table::Cell, self.key, &self.account);
+            tx.rows.write_back(Table::Cell, self.key, self.account);
         } else if self.was_stored {
             tx.rows.delete(Table::Cell, self.key);
         }
@@ -503,7 +519,7 @@ impl<'a> LoadedAccount<'a> {
     /// Updates the numbers of open periods and of balances of the account's type.
     fn update_type_totals(&mut self, tx: &mut Transaction) -> io::Result<()> {
         let periods = self.account.count_periods();
-        let Account { type_, meters } = &mut self.account;
+        let Account { type_, meters } = &mut *self.account;
         let has_changed = |meter: &Meter| {
             meter.is_balance_counted != meter.grants.iter().any(|grant| grant.balance > 0)
         };
@@ -595,10 +611,10 @@ impl<'a> LoadedAccount<'a> {
 pub(super) fn update_account(tx: &mut Transaction, key: &[u8]) -> io::Result<()> {
     let (namespace, _, identifier) =
         keys::split_account(key).ok_or_else(|| corrupt("invalid account key"))?;
-    let account: Option<Account> = read(&tx.rows, Table::Cell, key)?;
+    let account = tx.rows.read_for_update(Table::Cell, key)?;
     let account = account.ok_or_else(|| corrupt("an alarm refers to a missing account"))?;
     // Reading the account expires its grants, and writing it closes its periods.
-    LoadedAccount::read(tx, namespace, &account.type_, identifier)?.write(tx)
+    LoadedAccount::new(tx, (namespace, identifier, key.to_vec()), account, true)?.write(tx)
 }
 
 /// Returns true if a charge or a refund may have the time `at_ms`.
@@ -622,7 +638,7 @@ pub(crate) fn charge_late(
 
     // Past usage does not count against the current windows of unmetered limits.
     let mut rule = Rule::for_check(tx, check, now_ms)?;
-    rule.retain_limits(&|limit| limit.metered);
+    Rc::make_mut(&mut rule).retain_limits(&|limit| limit.metered);
     let mut counters = limiter::load_counters(tx, check)?;
     // A charge of 0 reports what remains, and is always allowed.
     let mut report = |account: &Account| -> ApplyResult<Outcome> {

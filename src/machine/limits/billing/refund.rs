@@ -51,7 +51,7 @@ pub(crate) fn would_lower_bill(tx: &Transaction, refund: &Refund, type_: &str) -
     let Refund { object, identifier, amount, .. } = refund;
     let now_ms = tx.now_ms();
     let rule = Rule::load_cached(tx, object.namespace, type_, identifier, now_ms)?;
-    let Some(rule) = rule.filter(Rule::is_metered) else { return Ok(false) };
+    let Some(rule) = rule.filter(|rule| rule.is_metered()) else { return Ok(false) };
     let account = Account::load(&tx.rows, object.namespace, type_, identifier)?;
     let refunded = rule.metered_limits().filter(|limit| amount.for_limit(limit) > 0);
     let mut periods = refunded.filter_map(|limit| account.find_period(limit, now_ms));

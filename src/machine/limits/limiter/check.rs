@@ -1,7 +1,9 @@
 //! Applies one check to the counters and the account of its identifier.
 //!
-//! Every function starts with an [`Evaluation`], which decides the check on copies of the stored rows. The functions differ
+//! Every function starts with an [`Evaluation`], which decides the check on the decoded rows. The functions differ
 //! in what they write back.
+
+use std::rc::Rc;
 
 use tallykeep_primitives::cost::Cost;
 
@@ -57,7 +59,7 @@ pub(crate) fn check_among(
 pub(crate) fn reserve_with_rule(
     tx: &mut Transaction,
     check: &Check,
-    rule: Rule,
+    rule: Rc<Rule>,
     reservation: ReservationRef,
 ) -> ApplyResult<Checked> {
     let mode = CountMode::Reserved(reservation);
@@ -107,7 +109,7 @@ pub(crate) fn charge_denied(tx: &mut Transaction, check: &Check) -> ApplyResult<
 /// Applies [`Rule::keep_open_time_zones`] to the rule of `check`, which may be one of the `checks` of an atomic request.
 pub(super) fn keep_open_time_zones(
     tx: &Transaction,
-    rule: &mut Rule,
+    rule: &mut Rc<Rule>,
     counters: &Counters,
     check: &Check,
     checks: &[Check],
@@ -120,12 +122,12 @@ pub(super) fn keep_open_time_zones(
         |other: &&Check| other.object.id == check.object.id && other.identifier == check.identifier;
     let own_limits = checks.iter().filter(shares_cell).filter_map(|other| other.limits.own());
     let request = Vec::from_iter(own_limits.flat_map(|limits| limits.iter()));
-    rule.keep_open_time_zones(counters, &request, now_ms);
+    Rc::make_mut(rule).keep_open_time_zones(counters, &request, now_ms);
 }
 
 /// A check that is decided, but whose effects are not stored yet.
 struct Evaluation<'a> {
-    rule: Rule<'a>,
+    rule: Rc<Rule<'a>>,
     decision: Decision,
     /// The counters of the unmetered limits. They already include an allowed request.
     loaded: LoadedCell<'a>,
@@ -146,7 +148,7 @@ impl<'a> Evaluation<'a> {
         tx: &Transaction,
         check: &'a Check,
         checks: &[Check],
-        mut rule: Rule<'a>,
+        mut rule: Rc<Rule<'a>>,
         cost: &Cost,
         mode: CountMode,
     ) -> ApplyResult<Self> {
@@ -159,7 +161,7 @@ impl<'a> Evaluation<'a> {
         keep_open_time_zones(tx, &mut rule, &loaded.cell.counters, check, checks, now_ms);
         let billed = LoadedAccount::for_check(tx, check, &rule)?;
         let account = match &billed {
-            Some(billed) => &billed.account,
+            Some(billed) => &*billed.account,
             None => &Account::load_skipped(&tx.rows, check, &rule)?,
         };
         let RuleDecision { mut decision, is_changed } =

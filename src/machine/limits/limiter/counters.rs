@@ -117,10 +117,19 @@ impl Counters {
         let index = self.find_index(limit, is_guide, now_ms);
         // Once a policy or a reservation has counted here, the count keeps its window.
         let is_guide = is_guide && index.is_none_or(|index| self.0[index].is_guide);
-        let stored = LimitCounter { limit: limit.clone(), is_guide, counter };
         match index {
-            Some(index) => self.0[index] = stored,
-            None if self.0.len() < COUNTS_MAX => self.0.push(stored),
+            Some(index) => {
+                let stored = &mut self.0[index];
+                if stored.limit != *limit {
+                    stored.limit = limit.clone();
+                }
+                stored.is_guide = is_guide;
+                stored.counter = counter;
+            }
+            None if self.0.len() < COUNTS_MAX => {
+                self.0.reserve_exact(1);
+                self.0.push(LimitCounter { limit: limit.clone(), is_guide, counter });
+            }
             None => return Err(Rejection::LimitsFull),
         }
         Ok(())

@@ -232,7 +232,7 @@ pub(crate) fn settle_reserved(
         }
         let shortfall = cost.saturating_sub(claim.requests);
         if shortfall > 0 {
-            counters.charge(claim, rule.as_ref(), shortfall, now_ms)?;
+            counters.charge(claim, rule.as_deref(), shortfall, now_ms)?;
         }
     }
 
@@ -280,7 +280,7 @@ struct LoadedCell<'a> {
     key: Vec<u8>,
     /// The cell's row as it was read, or `None` if the cell is new.
     stored: Option<StoredCell>,
-    cell: Cell,
+    cell: Box<Cell>,
 }
 
 /// The properties of a cell's row that other rows depend on.
@@ -295,7 +295,7 @@ struct StoredCell {
 impl<'a> LoadedCell<'a> {
     fn read(tx: &Transaction, object: &'a ObjectRef, identifier: &'a str) -> io::Result<Self> {
         let key = keys::cell(object, identifier);
-        let cell: Option<Cell> = read(&tx.rows, Table::Cell, &key)?;
+        let cell = tx.rows.read_for_update::<Cell>(Table::Cell, &key)?;
         let stored = cell.as_ref().map(|cell| StoredCell {
             alarm_ms: cell.alarm_ms,
             bytes: cell.quota_bytes(identifier),
@@ -307,7 +307,7 @@ impl<'a> LoadedCell<'a> {
 
     /// Returns an empty cell, for a request that neither reads nor changes counters. It must not be written.
     fn unread(object: &'a ObjectRef, identifier: &'a str) -> Self {
-        Self { object, identifier, key: Vec::new(), stored: None, cell: Cell::default() }
+        Self { object, identifier, key: Vec::new(), stored: None, cell: Box::default() }
     }
 
     /// Returns the number of bytes by which one more request would grow the cell.
@@ -355,7 +355,7 @@ impl<'a> LoadedCell<'a> {
 
 /// Stores a cell that has counters, and schedules its expiry. `alarm_ms` is the time for which its expiry was scheduled
 /// so far, if any.
-fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<SteadyMs>) {
+fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Box<Cell>, alarm_ms: Option<SteadyMs>) {
     cell.offset_ms = tx.clock().offset_ms;
     // Ticks do not scan for alarms in the past.
     let ends_ms = cell.ends_ms().unwrap_or_default().max(tx.steady_ms().saturating_add(1));
@@ -375,7 +375,11 @@ fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Opti
             ends_ms
         }
     };
-    tx.rows.write(Table::Cell, key, &cell);
+    match alarm_ms {
+        Some(_) => tx.rows.write_back(Table::Cell, key, cell),
+        // Many identifiers are checked only once, and must not displace the others from the cache.
+        None => tx.rows.write(Table::Cell, key, &*cell),
+    }
 }
 
 /// Clears the unmetered counts of an identifier, under all limits or under one.

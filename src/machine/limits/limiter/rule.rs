@@ -2,7 +2,10 @@
 //! refer to `docs/reference/counting.md`.
 
 use std::borrow::Cow;
-use std::io;
+use std::rc::Rc;
+use std::{io, iter};
+
+use smallvec::SmallVec;
 
 use tallykeep_primitives::bounds::REQUESTS_MAX;
 use tallykeep_primitives::cost::Cost;
@@ -117,18 +120,21 @@ impl Rule<'static> {
         Self::new(view, policy, record).map(Some)
     }
 
-    /// Loads a rule like [`Self::load`], but reads its policy only once in a batch.
+    /// Loads a rule like [`Self::load`], but reads its policy only once in a batch. Identifiers without terms share a rule.
     pub(crate) fn load_cached(
         tx: &Transaction,
         namespace: NamespaceId,
         type_: &str,
         identifier: &str,
         now_ms: u64,
-    ) -> io::Result<Option<Self>> {
+    ) -> io::Result<Option<Rc<Self>>> {
         let policy = policy::find_cached(tx, namespace, type_, |record| !record.is_placeholder())?;
         let Some(policy) = policy else { return Ok(None) };
-        let record = terms::find(&tx.rows, &policy, identifier, now_ms)?;
-        Self::new(&tx.rows, policy, record).map(Some)
+        let record = terms::find(&tx.rows, &policy.record, identifier, now_ms)?;
+        if record == TermsRecord::default() {
+            return Ok(Some(policy.rule.clone()));
+        }
+        Ok(Some(Rc::new(Self::new(&tx.rows, policy.record.clone(), record)?)))
     }
 }
 
@@ -152,7 +158,7 @@ impl<'a> Rule<'a> {
                 policy::find_cached(tx, namespace, type_, PolicyRecord::may_have_blocks)?
         {
             self.terms.block =
-                terms::find(&tx.rows, &policy, &check.identifier, now_ms)?.terms.block;
+                terms::find(&tx.rows, &policy.record, &check.identifier, now_ms)?.terms.block;
         }
         if let Some(changed_ms) = self.terms.next_change_ms() {
             let limits = self.limits.to_vec().into();
@@ -164,7 +170,11 @@ impl<'a> Rule<'a> {
     }
 
     /// Resolves the rule for a check, with only the limits that its cost consults (rules 5 and 6).
-    pub(crate) fn for_check(tx: &Transaction, check: &'a Check, now_ms: u64) -> ApplyResult<Self> {
+    pub(crate) fn for_check(
+        tx: &Transaction,
+        check: &'a Check,
+        now_ms: u64,
+    ) -> ApplyResult<Rc<Self>> {
         let Check { object, identifier, cost, limits } = check;
         let rule = match limits {
             CheckLimits::OwnUnlessMetered(_, type_) | CheckLimits::Strict(_, Some(type_))
@@ -176,11 +186,11 @@ impl<'a> Rule<'a> {
             CheckLimits::Own(limits)
             | CheckLimits::OwnWithType(limits, _)
             | CheckLimits::OwnUnlessMetered(limits, _) => {
-                Some(Self::from_config(limits).with_block(tx, check, now_ms)?)
+                Some(Rc::new(Self::from_config(limits).with_block(tx, check, now_ms)?))
             }
             CheckLimits::Strict(limits, _) => {
                 let rule = Self { is_strict: true, ..Self::from_config(limits) };
-                Some(rule.with_block(tx, check, now_ms)?)
+                Some(Rc::new(rule.with_block(tx, check, now_ms)?))
             }
             CheckLimits::Policy(type_) => {
                 Rule::load_cached(tx, object.namespace, type_, identifier, now_ms)?
@@ -195,14 +205,17 @@ impl<'a> Rule<'a> {
     }
 
     /// Skips the metered limits that do not decide a request with this cost (rules 5 and 6).
-    pub(crate) fn retain_consulted_limits(&mut self, cost: &Cost) {
+    pub(crate) fn retain_consulted_limits(self: &mut Rc<Self>, cost: &Cost) {
         let is_free = self.metered_limits().all(|limit| cost.for_limit(limit) == 0);
-        if is_free {
-            // A request that bills nothing is a peek at the metered limits that its cost applies to.
-            self.retain_limits(&|limit| !limit.metered || cost.applies_to(limit));
-        } else {
-            // An exhausted limit must not deny a request that uses only other metered limits.
-            self.retain_limits(&|limit| !limit.metered || cost.for_limit(limit) > 0);
+        // A request that bills nothing is a peek at the metered limits that its cost applies to. Otherwise, an exhausted limit
+        // must not deny a request that uses only other metered limits.
+        let is_consulted = |limit: &Limit| match is_free {
+            true => !limit.metered || cost.applies_to(limit),
+            false => !limit.metered || cost.for_limit(limit) > 0,
+        };
+        let stages = iter::successors(Some(&**self), |rule| rule.next.as_deref());
+        if !stages.flat_map(|rule| rule.limits.iter()).all(is_consulted) {
+            Rc::make_mut(self).retain_limits(&is_consulted);
         }
     }
 
@@ -319,7 +332,7 @@ impl<'a> Rule<'a> {
         mode: CountMode,
         now_ms: u64,
     ) -> Result<RuleDecision, Rejection> {
-        let mut limits = Vec::new();
+        let mut decisions = PerLimit::new();
         let mut is_changed = false;
         let mut limit_decision = match self.block_ends_ms() {
             // A charge records usage that has already happened, so it ignores blocks.
@@ -327,8 +340,8 @@ impl<'a> Rule<'a> {
             _ if self.limits.is_empty() => allow_without_limit(now_ms),
             _ => {
                 self.validate(cost, mode)?;
-                (limits, is_changed) = self.acquire(counters, account, cost, mode, now_ms)?;
-                combine_decisions(&limits, now_ms)
+                (decisions, is_changed) = self.acquire(counters, account, cost, mode, now_ms)?;
+                combine_decisions(&decisions, now_ms)
             }
         };
         if !limit_decision.allowed {
@@ -344,20 +357,22 @@ impl<'a> Rule<'a> {
 
         // If the request is allowed, any limit that denies it is soft.
         let would_deny =
-            limit_decision.allowed && limits.iter().any(|(_, decision)| !decision.allowed);
+            limit_decision.allowed && decisions.iter().any(|decision| !decision.allowed);
         let mut skipped = Vec::new();
         if self.all_metered_limits().next().is_some() {
             // If a block has decided the request, no limit has a decision yet.
-            for limit in self.limits[limits.len()..].iter().chain(&self.skipped) {
+            for limit in self.limits[decisions.len()..].iter().chain(&self.skipped) {
                 // A charge of 0 reports what remains, and is always allowed.
                 let (state, _) =
                     self.evaluate(counters, account, limit, 0, CountMode::Charged, now_ms);
                 skipped.push((limit.name.clone(), state));
             }
-        } else if matches!(&*limits, [(_, only)] if !only.is_soft) {
+        } else if matches!(&*decisions, [only] if !only.is_soft) {
             // A list with one enforced limit would only repeat the combined decision.
-            limits = Vec::new();
+            decisions.clear();
         }
+        let named = self.limits.iter().zip(decisions.iter());
+        let limits = named.map(|(limit, decision)| (limit.name.clone(), *decision)).collect();
         let decision = Decision { limit_decision, limits, skipped, would_deny, now_ms };
         Ok(RuleDecision { decision, is_changed })
     }
@@ -404,15 +419,21 @@ impl<'a> Rule<'a> {
         cost: &Cost,
         mode: CountMode,
         now_ms: u64,
-    ) -> Result<(NamedDecisions, bool), Rejection> {
+    ) -> Result<(PerLimit<LimitDecision>, bool), Rejection> {
         let evaluate = |limit, cost| self.evaluate(counters, account, limit, cost, mode, now_ms);
-        let mut results: Vec<_> =
-            self.limits.iter().map(|limit| evaluate(limit, cost.for_limit(limit))).collect();
+        let mut decisions = PerLimit::new();
+        let mut changed = PerLimit::new();
+        for limit in self.limits.iter() {
+            let (decision, counter) = evaluate(limit, cost.for_limit(limit));
+            decisions.push(decision);
+            changed.push(counter);
+        }
 
-        let is_denied = results.iter().any(|(decision, _)| !decision.allowed && !decision.is_soft);
-        if is_denied {
+        if decisions.iter().any(|decision| !decision.allowed && !decision.is_soft) {
             // No limit counts a denied request, so each reports what remains without it.
-            for (limit, (decision, counter)) in self.limits.iter().zip(&mut results) {
+            for ((limit, decision), counter) in
+                self.limits.iter().zip(&mut decisions).zip(&mut changed)
+            {
                 let LimitDecision { allowed, retry_ms, reason, .. } = *decision;
                 let (uncounted_decision, uncounted_counter) = evaluate(limit, 0);
                 *decision = LimitDecision { allowed, retry_ms, reason, ..uncounted_decision };
@@ -420,11 +441,9 @@ impl<'a> Rule<'a> {
             }
         }
 
-        let mut decisions = Vec::with_capacity(results.len());
         let mut is_changed = false;
-        for (limit, (decision, counter)) in self.limits.iter().zip(results) {
-            decisions.push((limit.name.clone(), decision));
-            if let Some(counter) = counter {
+        for (limit, counter) in self.limits.iter().zip(&mut changed) {
+            if let Some(counter) = counter.take() {
                 counters.set(limit, self.is_guide(mode), counter, now_ms)?;
                 is_changed = true;
             }
@@ -453,12 +472,12 @@ impl<'a> Rule<'a> {
     }
 }
 
-/// The name and the decision of each limit.
-type NamedDecisions = Vec<(Option<String>, LimitDecision)>;
+/// One value for each limit of a rule. Most rules have so few limits that these need no allocation.
+type PerLimit<T> = SmallVec<[T; 2]>;
 
 /// Returns the decision on a whole request, which is that of its strictest enforced limit.
-fn combine_decisions(limits: &NamedDecisions, now_ms: u64) -> LimitDecision {
-    let enforced = limits.iter().map(|(_, decision)| decision).filter(|decision| !decision.is_soft);
+fn combine_decisions(decisions: &[LimitDecision], now_ms: u64) -> LimitDecision {
+    let enforced = decisions.iter().filter(|decision| !decision.is_soft);
     let Some(strictest) = LimitDecision::strictest(enforced.clone(), |decision| decision) else {
         return allow_without_limit(now_ms);
     };

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::rc::Rc;
 
 use super::check::keep_open_time_zones;
 use super::rule::round_retry_ms;
@@ -118,7 +119,7 @@ fn simulate_checks<'a>(
         let Ok(mut rule) = catch_rejection(Rule::for_check(tx, check, at_ms))? else {
             return Ok(Vec::new());
         };
-        rule.retain_limits(&|limit| !limit.metered);
+        Rc::make_mut(&mut rule).retain_limits(&|limit| !limit.metered);
         let counters = cells.entry(cell_key(check)).or_default();
         keep_open_time_zones(tx, &mut rule, counters, check, checks, at_ms);
         let Ok(decided) = rule.decide(counters, &NO_ACCOUNT, &check.cost, mode, at_ms) else {

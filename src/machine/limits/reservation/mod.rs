@@ -25,6 +25,7 @@ mod settlement;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
@@ -336,7 +337,7 @@ impl ReservedCounts {
     }
 
     /// Loads the rule that applies to the identifier now, if a policy supplied the limits.
-    pub(super) fn load_rule(&self, tx: &Transaction) -> io::Result<Option<Rule<'static>>> {
+    pub(super) fn load_rule(&self, tx: &Transaction) -> io::Result<Option<Rc<Rule<'static>>>> {
         let Some(type_) = &self.policy else { return Ok(None) };
         Rule::load_cached(tx, self.object.namespace, type_, &self.identifier, tx.now_ms())
     }

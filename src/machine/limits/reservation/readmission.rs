@@ -3,6 +3,8 @@
 //!
 //! Rate limits are not applied again: they govern the arrival of requests, and this request has already arrived.
 
+use std::rc::Rc;
+
 use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Algorithm, Limit, Limits};
 
@@ -96,7 +98,7 @@ impl ReservedCounts {
         let own_limits =
             Vec::from_iter(self.claims.unmetered.iter().map(|claim| claim.limit.clone()));
         let mut rule = match self.policy {
-            Some(_) => self.load_rule(tx)?.ok_or(Rejection::NoPolicy)?,
+            Some(_) => Rc::unwrap_or_clone(self.load_rule(tx)?.ok_or(Rejection::NoPolicy)?),
             None => Rule::from_config(&own_limits).with_block(tx, check, tx.now_ms())?,
         };
         // A metered limit that the policy has gained since is left out, because the reservation has no cost for it.
@@ -104,6 +106,7 @@ impl ReservedCounts {
             |limit: &Limit| self.claims.metered.iter().any(|claim| claim.limit.name == limit.name);
         rule.retain_limits(&|limit| is_concurrency(limit) || (limit.metered && was_metered(limit)));
         rule.skipped.clear();
+        let mut rule = Rc::new(rule);
         rule.retain_consulted_limits(&check.cost);
 
         let Checked { decision, claims } = limiter::reserve_with_rule(tx, check, rule, mark)?;

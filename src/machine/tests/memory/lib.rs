@@ -94,6 +94,11 @@ impl View for Memory {
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
         Ok(self.range(table, from, to).take(limit).collect())
     }
+
+    /// Enough for a few rows, so that tests have both hits and evictions.
+    fn decoded_cache_bytes(&self) -> usize {
+        16 * 1024
+    }
 }
 
 impl Snapshot for Memory {
