@@ -1,4 +1,6 @@
 //! The bodies of the batch routes, and of `/admin/import`.
+//!
+//! A valid batch without unknown fields is parsed in one pass, as [`ParsedItems`]. Any other is split into [`Items`], so that each has its own error.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,7 +8,8 @@ use std::marker::PhantomData;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
-use serde::de::{Deserializer, Error, SeqAccess, Visitor};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::json;
 use serde_json::value::RawValue;
 
@@ -20,10 +23,9 @@ use super::{Charge, Check, EXAMPLE_RESERVATION, ImportedEntry, LogEntry, Reserve
 #[schemars(deny_unknown_fields, example = json!({"checks": [
     {"identifier": "user-123", "type": "wix"}, {"identifier": "user-124", "type": "wix"},
 ]}))]
-pub struct CheckBatch<'a> {
+pub struct CheckBatch<I = ParsedItems<Check>> {
     /// The checks, in the order in which they are executed.
-    #[serde(borrow)]
-    pub checks: Items<'a, Check>,
+    pub checks: I,
     /// Whether the checks (at most 16) are counted atomically: all or none. An invalid check then fails the request.
     #[serde(default)]
     pub atomic: bool,
@@ -32,19 +34,17 @@ pub struct CheckBatch<'a> {
 /// Several charges in one request. Each has its own result, in the same order.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"charges": [{"identifier": "user-123", "type": "wix"}]}))]
-pub struct ChargeBatch<'a> {
+pub struct ChargeBatch<I = ParsedItems<Charge>> {
     /// The charges, in the order in which they are executed.
-    #[serde(borrow)]
-    pub charges: Items<'a, Charge>,
+    pub charges: I,
 }
 
 /// Several reservations in one request. Each has its own result, in the same order.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"reservations": [{"identifier": "user-123", "type": "wix", "cost": 40}]}))]
-pub struct ReserveBatch<'a> {
+pub struct ReserveBatch<I = ParsedItems<Reserve>> {
     /// The reservations, in the order in which they are made.
-    #[serde(borrow)]
-    pub reservations: Items<'a, Reserve>,
+    pub reservations: I,
 }
 
 /// Several commits and releases in one request. Each has its own result, in the same order.
@@ -52,10 +52,9 @@ pub struct ReserveBatch<'a> {
 #[schemars(deny_unknown_fields, example = json!({"settlements": [
     {"reservation": EXAMPLE_RESERVATION, "action": "commit", "cost": 18},
 ]}))]
-pub struct SettleBatch<'a> {
+pub struct SettleBatch<I = ParsedItems<Settlement>> {
     /// The settlements, in the order in which they are executed.
-    #[serde(borrow)]
-    pub settlements: Items<'a, Settlement>,
+    pub settlements: I,
 }
 
 /// Several entries in one request. Each has its own result, in the same order. An invalid entry does not stop the
@@ -89,14 +88,56 @@ pub struct Items<'a, T, const MAX: usize = BATCH_ITEMS_MAX>(pub Vec<&'a RawValue
 
 impl<'de: 'a, 'a, T, const MAX: usize> Deserialize<'de> for Items<'a, T, MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(ItemsVisitor::<MAX>).map(|items| Self(items, PhantomData))
+        let items = deserializer.deserialize_seq(ItemsVisitor::<_, MAX>(PhantomData))?;
+        Ok(Self(items, PhantomData))
     }
 }
 
-struct ItemsVisitor<const MAX: usize>;
+/// From 1 to [`BATCH_ITEMS_MAX`] items, each parsed from a JSON object.
+#[derive(Debug)]
+pub struct ParsedItems<T>(Vec<Object<T>>);
 
-impl<'de, const MAX: usize> Visitor<'de> for ItemsVisitor<MAX> {
-    type Value = Vec<&'de RawValue>;
+impl<T> ParsedItems<T> {
+    /// Returns the items, in order.
+    pub fn into_items(self) -> impl Iterator<Item = T> {
+        self.0.into_iter().map(|Object(item)| item)
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for ParsedItems<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(ItemsVisitor::<_, BATCH_ITEMS_MAX>(PhantomData)).map(Self)
+    }
+}
+
+/// A struct that must be a JSON object. Its derived deserializer would also accept an array of field values.
+#[derive(Debug)]
+struct Object<T>(T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(ObjectVisitor(PhantomData))
+    }
+}
+
+struct ObjectVisitor<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
+    type Value = Object<T>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
+        T::deserialize(MapAccessDeserializer::new(map)).map(Object)
+    }
+}
+
+struct ItemsVisitor<T, const MAX: usize>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for ItemsVisitor<T, MAX> {
+    type Value = Vec<T>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "an array of 1 to {MAX} items")
@@ -135,13 +176,27 @@ impl<T: JsonSchema> JsonSchema for Items<'_, T> {
     }
 }
 
+impl<T: JsonSchema> JsonSchema for ParsedItems<T> {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        Items::<T>::schema_name()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        Items::<T>::json_schema(generator)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parse_strict;
+    use crate::{parse_if_valid, parse_strict};
 
     fn texts(body: &str) -> Vec<String> {
-        let batch: CheckBatch<'_> = parse_strict(body.as_bytes()).unwrap();
+        let batch: CheckBatch<Items<'_, Check>> = parse_strict(body.as_bytes()).unwrap();
         batch.checks.0.iter().map(|item| item.get().to_owned()).collect()
     }
 
@@ -149,6 +204,27 @@ mod tests {
     fn batch_parsing_preserves_the_raw_text_of_each_item() {
         let body = r#" { "ch\u0065cks" : [ {"a": 1.0 ,"a":[]} , 7,null ,"x" ] } "#;
         assert_eq!(texts(body), [r#"{"a": 1.0 ,"a":[]}"#, "7", "null", r#""x""#]);
+    }
+
+    #[test]
+    fn one_pass_accepts_a_batch_only_if_each_item_is_valid_alone() {
+        for item in [
+            r#"{"identifier":"u"}"#,
+            r#"{"\u0069dentifier":"\u00e9","type":null,"cost":{"a":1},"strict":true}"#,
+            r#"{"identifier":"u","config":[{"requests":1,"window":5}]}"#,
+            r#"{"identifier":"u","config":{"requests":1,"windowMs":1,"other":0}}"#,
+            r#"{"identifier":"u","other":0}"#,
+            r#"{"identifier":"u","identifier":"u"}"#,
+            r#"{"identifier":"\ud800"}"#,
+            r#"["u",null,{"requests":1,"windowMs":1},1,true]"#,
+            "null",
+        ] {
+            let batch =
+                parse_if_valid::<CheckBatch>(format!(r#"{{"checks":[{item}]}}"#).as_bytes());
+            let alone = parse_strict::<Check>(item.as_bytes()).ok();
+            assert_eq!(batch.and_then(|batch| batch.checks.into_items().next()), alone, "{item}");
+        }
+        assert!(parse_if_valid::<CheckBatch>(br#"[[{"identifier":"u"}],true]"#).is_none());
     }
 
     #[test]
@@ -168,7 +244,7 @@ mod tests {
             (r#"{"checks":[1],"checks":[2]}"#, "invalid_field", "checks"),
             (r#"{"checks":[1],"entries":[2]}"#, "invalid_field", "\"entries\""),
         ] {
-            let error = parse_strict::<CheckBatch<'_>>(body.as_bytes()).unwrap_err();
+            let error = parse_strict::<CheckBatch<Items<'_, Check>>>(body.as_bytes()).unwrap_err();
             assert_eq!(error.code.as_str(), code, "{body}: {error}");
             assert!(error.message.contains(part), "{body}: {error}");
         }

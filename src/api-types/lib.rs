@@ -34,7 +34,7 @@ pub use limits::domains::*;
 pub use limits::limiters::*;
 pub use limits::terms::*;
 pub use limits::usage::*;
-pub use read::{json_syntax_error, parse_object, parse_strict, parse_value};
+pub use read::{json_syntax_error, parse_if_valid, parse_object, parse_strict, parse_value};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -48,6 +48,16 @@ pub fn parse_strict<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
     Err(Error::invalid_field(format!("unknown field {path:?}{known}")))
 }
 
+/// Returns the value if [`parse_strict`] would, and does not explain an error.
+pub fn parse_if_valid<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Option<T> {
+    require_json_object(body).ok()?;
+    // serde_json would otherwise validate each string by itself.
+    let mut json = serde_json::Deserializer::from_str(str::from_utf8(body).ok()?);
+    let mut has_unknown = false;
+    let value = serde_ignored::deserialize(&mut json, |_| has_unknown = true).ok()?;
+    (json.end().is_ok() && !has_unknown).then_some(value)
+}
+
 /// Maximum number of characters of client input that an error message quotes.
 const QUOTED_CHARS_MAX: usize = 64;
 

@@ -108,13 +108,13 @@ fn build_route_table() -> Vec<Entry> {
                 |it| operations::describe_cancellation(it).request_body::<api::Check>()),
         post("/check/batch/cancel", CHECK, cancel::cancel_batch).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
             .openapi_doc("cancelCheckBatch", "Undo the bills of several checks that got no response",
-                |it| operations::describe_cancellation(it).request_body::<api::CheckBatch<'_>>()),
+                |it| operations::describe_cancellation(it).request_body::<api::CheckBatch>()),
         post("/charge", CHECK, check::charge).with_object_paths(RateLimiter).accept_idempotency_key()
             .openapi_doc("charge", "Count a request, even beyond its limit",
                 |it| it.strict_request_body::<api::Charge>().response_body::<api::Decision>()),
         post("/charge/batch", CHECK, batch::charge_batch).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
             .openapi_doc("chargeBatch", "Count several requests, even beyond their limits",
-                |it| it.request_body::<api::ChargeBatch<'_>>().response_body::<api::Results<api::CheckResult>>()),
+                |it| it.request_body::<api::ChargeBatch>().response_body::<api::Results<api::CheckResult>>()),
         post("/refund", CHECK_OR_BILLING, check::refund).with_object_paths(RateLimiter).accept_idempotency_key()
             .openapi_doc("refund", "Refund counted requests",
                 |it| it.strict_request_body::<api::Refund>().response_body::<api::RefundResponse>()),
@@ -122,10 +122,10 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("reserve", "Count a request now, and set its real cost later", operations::describe_reserve),
         post("/reserve/batch", CHECK, reserve::reserve_batch).object_class(RateLimiter).handler_checks_prefixes().accept_idempotency_key()
             .openapi_doc("reserveBatch", "Make several reservations, in order",
-                |it| it.request_body::<api::ReserveBatch<'_>>().response_body::<api::ReserveResults>()),
+                |it| it.request_body::<api::ReserveBatch>().response_body::<api::ReserveResults>()),
         post("/settle/batch", CHECK, reserve::settle_batch).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("settleBatch", "Commit or release several reservations, in order",
-                |it| it.request_body::<api::SettleBatch<'_>>().response_body::<api::Results<api::SettleResult>>()),
+                |it| it.request_body::<api::SettleBatch>().response_body::<api::Results<api::SettleResult>>()),
         get("/reservations", READ_OR_BILLING, holds::list).object_class(RateLimiter).handler_checks_prefixes()
             .openapi_doc("reservations", "List an identifier's open reservations", |it| it.response_body::<api::OpenReservations>()),
         delete("/reservations/{reservation}", BILLING, reserve::cancel).with_object_paths(RateLimiter)

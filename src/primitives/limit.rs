@@ -277,7 +277,25 @@ impl Limit {
 
     /// Returns true if this is an unnamed fixed-window limit with no options, as created by [`Self::new`].
     pub fn is_basic_fixed_window(&self) -> bool {
-        *self == Self::new(self.requests, self.window_ms)
+        matches!(
+            self,
+            Self {
+                requests: _,
+                window_ms: _,
+                period: None,
+                time_zone: None,
+                algorithm: Algorithm::FixedWindow,
+                burst: None,
+                name: None,
+                anchor_day: None,
+                anchor_time: None,
+                metered: false,
+                alert_percents,
+                alert_remaining,
+                soft: false,
+                overage: None,
+            } if alert_percents.is_empty() && alert_remaining.is_empty()
+        )
     }
 
     /// Returns true if both limits use the same stored count for an identifier, because they have the same name,
@@ -693,6 +711,11 @@ impl<'de, A: MapAccess<'de>> LimitFields<A> {
     }
 }
 
+/// The name of a field, which is copied only if the input cannot lend it.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
+
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for LimitFields<A> {
     type Error = A::Error;
 
@@ -701,22 +724,22 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for LimitFields<A> {
         seed: K,
     ) -> Result<Option<K::Value>, A::Error> {
         let key = loop {
-            match self.map.next_key::<String>()? {
+            match self.map.next_key()? {
                 None => return Ok(None),
-                Some(key) if key != "window" => break key,
+                Some(FieldName(key)) if key != "window" => break key,
                 Some(_) if self.window.is_some() => {
                     return Err(A::Error::duplicate_field("window"));
                 }
                 Some(_) => self.window = Some(self.map.next_value()?),
             }
         };
-        let is_known = match key.as_str() {
+        let is_known = match &*key {
             "requests" | "windowMs" => true,
             "overage" => !self.is_config,
             key => Self::OPTIONAL.contains(&key),
         };
         // The derived deserializer skips the value of a field without a name.
-        let field = if is_known { key.as_str() } else { "" };
+        let field = if is_known { &*key } else { "" };
         let value = seed.deserialize(field.into_deserializer()).map(Some);
         if !is_known {
             let key: String = key.chars().take(LIMIT_NAME_BYTES_MAX).collect();

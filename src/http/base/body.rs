@@ -75,6 +75,24 @@ impl<const MAX: usize> Payload<MAX> {
         Ok(split_items(&self.0, read)?.into_iter().map(parse).collect())
     }
 
+    /// Parses a batch in one pass, as a `B` from which `take` returns the items. If anything in it is invalid or unknown, uses
+    /// [`Self::parse_items`] instead. `build` converts each valid item.
+    ///
+    /// # Errors
+    /// Any error of `read`.
+    pub(crate) fn parse_batch<B: DeserializeOwned, I, T>(
+        self,
+        take: impl FnOnce(B) -> api::ParsedItems<I>,
+        read: impl FnOnce(&[u8]) -> Result<Vec<&RawValue>>,
+        parse: impl Fn(&[u8]) -> Result<I>,
+        mut build: impl FnMut(I) -> Result<T>,
+    ) -> Result<Vec<Result<T>>> {
+        match api::parse_if_valid(&self.0) {
+            Some(batch) => Ok(take(batch).into_items().map(build).collect()),
+            None => self.parse_items(read, |item| build(parse(item)?)),
+        }
+    }
+
     /// Parses a body of audit entries, which is slow if they contain many fields. A large body first waits for a permit
     /// from `long_bodies`, and is parsed on another thread, because the current thread also runs Raft.
     ///

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
-use axum::http::{HeaderName, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::Response;
 use chrono::{DateTime, SecondsFormat};
 use serde::Serialize;
@@ -13,6 +13,9 @@ use tallykeep_primitives::error::{Error, Result};
 /// secrets and text from clients, so caches must not keep them, and browsers must not guess their type.
 pub(crate) const DEFAULT_HEADERS: [(HeaderName, &str); 2] =
     [(X_CONTENT_TYPE_OPTIONS, "nosniff"), (CACHE_CONTROL, "no-store")];
+
+/// The number of headers for which a response has room at first: those of a check, and those that the middleware adds.
+const HEADERS_USUAL: usize = 12;
 
 /// Builds a 200 response with `body` serialized as JSON.
 pub(crate) fn json_response(body: &impl Serialize) -> Response {
@@ -25,6 +28,7 @@ pub(crate) fn json_response(body: &impl Serialize) -> Response {
 /// Builds a 200 response from a body that is already JSON.
 pub(crate) fn raw_json_response(json: impl Into<Body>) -> Response {
     let mut response = Response::new(json.into());
+    *response.headers_mut() = HeaderMap::with_capacity(HEADERS_USUAL);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }

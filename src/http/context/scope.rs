@@ -90,7 +90,9 @@ impl ObjectScope {
     pub(crate) fn limiter(&self, type_: Option<&str>, identifier: &str) -> ObjectRef {
         match (&self.object, type_) {
             (Some(object), _) => object.clone(),
-            (None, Some(type_)) => self.namespace.object(&format!("{type_}:{identifier}")),
+            (None, Some(type_)) => {
+                self.namespace.object_from_string([type_, ":", identifier].concat())
+            }
             (None, None) => self.namespace.object(identifier),
         }
     }

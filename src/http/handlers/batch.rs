@@ -13,8 +13,8 @@ use axum::extract::State;
 use axum::response::IntoResponse;
 
 use tallykeep_api_types::{
-    AppliedLimits, ChargeBatch, CheckBatch, CheckResult, CheckResults, LogResult, LogResults,
-    Results, SuccessResponse, parse_strict,
+    self as api, AppliedLimits, ChargeBatch, CheckBatch, CheckResult, CheckResults, Items,
+    LogResult, LogResults, Results, SuccessResponse, parse_strict,
 };
 use tallykeep_machine::{
     Check, CheckAll, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome, Rejection,
@@ -45,14 +45,18 @@ pub(super) enum BatchChecks {
 
 pub(super) fn parse_checks(scope: &ObjectScope, body: Payload) -> Result<BatchChecks> {
     let is_atomic = Cell::new(false);
-    let items = body.parse_items(
+    let items = body.parse_batch(
+        |CheckBatch { checks, atomic }| {
+            is_atomic.set(atomic);
+            checks
+        },
         |text| {
-            let CheckBatch { checks, atomic } = parse_strict(text)?;
+            let CheckBatch::<Items<'_, api::Check>> { checks, atomic } = parse_strict(text)?;
             is_atomic.set(atomic);
             Ok(checks.0)
         },
-        |item| {
-            let mut check = check::parse_check(item)?;
+        check::parse_check,
+        |mut check| {
             check.strict |= is_atomic.get();
             check::build_check(scope, check)
         },
@@ -111,9 +115,11 @@ async fn decide_each(
 /// `POST /charge/batch`: counts several charges.
 pub(crate) async fn charge_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
-    let items = body.parse_items(
-        |text| Ok(parse_strict::<ChargeBatch>(text)?.charges.0),
-        |item| check::build_charge(&scope, parse_strict(item)?).map(Operation::Charge),
+    let items = body.parse_batch(
+        |batch: ChargeBatch| batch.charges,
+        |text| Ok(parse_strict::<ChargeBatch<Items<'_, api::Charge>>>(text)?.charges.0),
+        |item| parse_strict(item),
+        |charge| check::build_charge(&scope, charge).map(Operation::Charge),
     )?;
     let results = decide_each(&api, key, items).await?;
     Ok(json_response(&Results { results }))

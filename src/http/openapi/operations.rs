@@ -32,7 +32,7 @@ pub(crate) fn describe_check_batch(operation: Operation<'_>) -> Operation<'_> {
             "With `atomic`, the checks are counted together: all or none. The response then also has the fields of a \
              single check, and is a 429 if they are denied.",
         )
-        .request_body::<api::CheckBatch<'_>>()
+        .request_body::<api::CheckBatch>()
         .response_body::<api::CheckResults>()
         .error_statuses(&[409])
         .response_for_status::<api::AtomicDecision>(429)

@@ -218,7 +218,15 @@ fn omit_nulls(value: Value) -> Value {
 /// Parses the body of `/check/batch`. This also covers `/log/batch`, whose body differs only in a
 /// field name.
 pub fn batch(body: &[u8]) -> Verdict {
-    let batch = match with_memory_limit(body, TEXT, || parse_strict::<CheckBatch<'_>>(body)) {
+    // Whatever one pass accepts must also be the result of parsing each item by itself.
+    if let Some(CheckBatch { checks, atomic }) = api::parse_if_valid::<CheckBatch>(body) {
+        let split: CheckBatch<api::Items<'_, Check>> = parse_strict(body).expect("a valid batch");
+        let alone = split.checks.0.iter().map(|item| parse_strict(item.get().as_bytes()).ok());
+        assert!(atomic == split.atomic && checks.into_items().map(Some::<Check>).eq(alone));
+    }
+    let batch = match with_memory_limit(body, TEXT, || {
+        parse_strict::<CheckBatch<api::Items<'_, Check>>>(body)
+    }) {
         Ok(batch) => batch,
         Err(error) => return assert_client_error(&error, body),
     };
@@ -227,7 +235,8 @@ pub fn batch(body: &[u8]) -> Verdict {
     // Each item must be valid JSON, and joining the items must reproduce the batch.
     items.iter().for_each(|item| assert_json(item));
     let rebuilt = [&br#"{"checks":["#[..], &items.join(&b','), b"]}"].concat();
-    let rebuilt: CheckBatch<'_> = parse_strict(&rebuilt).expect("the same batch");
+    let rebuilt: CheckBatch<api::Items<'_, Check>> =
+        parse_strict(&rebuilt).expect("the same batch");
     assert_eq!(
         rebuilt.checks.0.iter().map(|item| item.get().as_bytes()).collect::<Vec<_>>(),
         items

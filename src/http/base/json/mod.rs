@@ -106,8 +106,11 @@ mod tests {
 
     #[test]
     fn invalid_utf8_in_one_batch_item_does_not_affect_the_others() {
-        let checks =
-            |body| split_items(body, |text| Ok(parse_strict::<CheckBatch<'_>>(text)?.checks.0));
+        let checks = |body| {
+            split_items(body, |text| {
+                Ok(parse_strict::<CheckBatch<Items<'_, api::Check>>>(text)?.checks.0)
+            })
+        };
         let body = b"{\"checks\":[\"\xc3\xa9\xff\",7]}";
         assert_eq!(checks(body).unwrap(), [&b"\"\xc3\xa9\xff\""[..], b"7"]);
         assert!(checks(b"{\"checks\":[\xff]}").is_err());

@@ -79,7 +79,8 @@ pub(crate) async fn query_entries(api: ClientApi, scope: ObjectScope, body: Payl
 
 /// Builds the response for a stored entry with this id.
 pub(crate) fn to_log_response(id: [u8; 16]) -> LogResponse {
-    LogResponse { success: true, id: Uuid::from_bytes(id).hyphenated().to_string() }
+    let id = Uuid::from_bytes(id).hyphenated().encode_lower(&mut Uuid::encode_buffer()).to_owned();
+    LogResponse { success: true, id }
 }
 
 /// The memory budget of a page of results. When the budget cannot grow, the page ends early and returns a cursor.

@@ -50,13 +50,16 @@ fn local_policy_limits(api: &Api, checks: &[&Check]) -> io::Result<PolicyLimits>
     let mut own = BTreeMap::new();
     for Check { object, identifier, limits, .. } in checks {
         let CheckLimits::Policy(type_) = limits else { continue };
+        let mut plans = Vec::new();
         let policy = match policies.entry(type_) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(Policy::find(state, object.namespace, type_)?),
+            Entry::Vacant(new) => {
+                plans.push(None);
+                new.insert(Policy::find(state, object.namespace, type_)?)
+            }
         };
         let Some(policy) = policy else { continue };
         let record = terms::find(state, &policy.record, identifier, now_ms)?;
-        let mut plans = vec![None];
         if !record.terms.is_empty() {
             let rule = Rule::new(state, policy.record.clone(), record)?;
             let stages = iter::successors(Some(&rule), |rule| rule.next.as_deref());

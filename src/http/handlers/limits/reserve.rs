@@ -54,9 +54,15 @@ pub(crate) async fn reserve_batch(
     api: ClientApi,
     WriteRequest { scope, key, body }: WriteRequest,
 ) -> HttpResult {
-    let items = body.parse_items(
-        |text| Ok(parse_strict::<api::ReserveBatch>(text)?.reservations.0),
-        |item| build_reservation(&scope, api.client, parse_strict(item)?),
+    let items = body.parse_batch(
+        |batch: api::ReserveBatch| batch.reservations,
+        |text| {
+            Ok(parse_strict::<api::ReserveBatch<api::Items<'_, api::Reserve>>>(text)?
+                .reservations
+                .0)
+        },
+        |item| parse_strict(item),
+        |reserve| build_reservation(&scope, api.client, reserve),
     )?;
     let checks = items.iter().flatten().flat_map(|(all, _)| &all.checks);
     let policies = fallback::read_policy_limits(&api, checks.collect()).await?;
@@ -363,9 +369,15 @@ pub(crate) async fn settle_batch(
     scope: ObjectScope,
     body: Payload,
 ) -> HttpResult {
-    let items = body.parse_items(
-        |text| Ok(parse_strict::<api::SettleBatch>(text)?.settlements.0),
-        parse_settlement,
+    let items = body.parse_batch(
+        |batch: api::SettleBatch| batch.settlements,
+        |text| {
+            Ok(parse_strict::<api::SettleBatch<api::Items<'_, api::Settlement>>>(text)?
+                .settlements
+                .0)
+        },
+        |item| parse_strict(item),
+        validate_settlement,
     )?;
     let ids: Vec<_> = items.iter().flatten().map(|(id, _)| *id).collect();
     let hidden = find_hidden(&api, &scope, &ids).await?;
@@ -395,9 +407,9 @@ pub(crate) async fn settle_batch(
     Ok(json_response(&api::Results { results: results.collect() }))
 }
 
-/// Parses an item of `/settle/batch`, and returns the reservation's id with the settlement.
-fn parse_settlement(item: &[u8]) -> Result<([u8; 16], Settlement)> {
-    let api::Settlement { reservation, action, cost, failed } = parse_strict(item)?;
+/// Validates an item of `/settle/batch`, and returns the reservation's id with the settlement.
+fn validate_settlement(item: api::Settlement) -> Result<([u8; 16], Settlement)> {
+    let api::Settlement { reservation, action, cost, failed } = item;
     let settlement = match action {
         SettlementAction::Commit => Settlement::Commit { cost, is_failed: failed },
         SettlementAction::Release if cost.is_none() && !failed => Settlement::Release,
