@@ -4,6 +4,7 @@
 //! without invalidating proofs, and an attacker cannot guess a short text from its hash. Verifying the tree requires no
 //! texts.
 
+use core::fmt::NumBuffer;
 use std::fmt;
 
 use serde::Deserializer;
@@ -31,7 +32,9 @@ pub const REDACTED: &str = "redacted";
 /// Formats an entry's leaf as four lines: `audit-leaf/v1`, the id, the time in ms since the Unix epoch, and the
 /// [`payload_hash`] in base64. An imported entry has a fifth line: `imported` and the time of the import.
 pub fn format_leaf(id: &str, at_ms: u64, payload: &Hash, imported_ms: Option<u64>) -> String {
-    let leaf = format!("audit-leaf/v1\n{id}\n{at_ms}\n{}\n", to_base64(payload));
+    let mut buffer = NumBuffer::new();
+    let at_ms = at_ms.format_into(&mut buffer);
+    let leaf = ["audit-leaf/v1\n", id, "\n", at_ms, "\n", &to_base64(payload), "\n"].concat();
     match imported_ms {
         Some(imported_ms) => format!("{leaf}imported {imported_ms}\n"),
         None => leaf,

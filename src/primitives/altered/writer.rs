@@ -3,7 +3,10 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Range;
+
+use memchr::{memchr_iter, memchr2};
 
 use super::name::{Escaped, escape_utf16, strip_quotes, utf16_units};
 use super::{Alteration, Changes, Pointer, Source, Step, to_json_string};
@@ -60,11 +63,13 @@ impl<'a> Names<'a> {
     /// Registers a unique field name, and returns it: `name` itself or, if that is taken, `name` with a number
     /// appended.
     fn insert_unique(&mut self, name: Cow<'a, str>) -> Cow<'a, str> {
-        let Some(count) = self.0.get(&name) else {
-            self.0.insert(name.clone(), 1);
-            return name;
+        let mut count = match self.0.entry(name.clone()) {
+            Entry::Occupied(taken) => *taken.get(),
+            Entry::Vacant(free) => {
+                free.insert(1);
+                return name;
+            }
         };
-        let mut count = *count;
         loop {
             count += 1;
             let other = Cow::Owned(format!("{name}#{count}"));
@@ -96,7 +101,7 @@ impl<'a> Writer<'a> {
         let is_renamed = name != key.text;
         match key.lexeme {
             Some(lexeme) if !is_renamed => self.out.extend_from_slice(lexeme.as_bytes()),
-            _ => self.out.extend_from_slice(to_json_string(&name).as_bytes()),
+            _ => serde_json::to_writer(&mut self.out, &name).expect("writing to a Vec cannot fail"),
         }
         self.out.push(b':');
         let pointer = Pointer::field(parent, &name);
@@ -183,7 +188,9 @@ impl<'a> Writer<'a> {
     fn write_string(&mut self, at: Range<usize>, pointer: &Pointer<'_>) {
         let (lexeme, is_latin1) = self.source.decode(at);
         // This also finds complete surrogate pairs.
-        let has_surrogates = lexeme.contains("\\ud") || lexeme.contains("\\uD");
+        let bytes = lexeme.as_bytes();
+        let has_surrogates =
+            memchr_iter(b'\\', bytes).any(|at| matches!(bytes[at + 1..], [b'u', b'd' | b'D', ..]));
         if is_latin1 || has_surrogates {
             let Escaped { text, is_escaped } = escape_utf16(&utf16_units(&lexeme), true);
             if is_latin1 || is_escaped {
@@ -224,10 +231,13 @@ fn skip_space(json: &str, at: usize) -> usize {
 fn find_string_end(json: &str, at: usize) -> usize {
     let bytes = json.as_bytes();
     let mut at = at + 1;
-    while bytes[at] != b'"' {
-        at += if bytes[at] == b'\\' { 2 } else { 1 };
+    loop {
+        at += memchr2(b'"', b'\\', &bytes[at..]).expect("the JSON is valid");
+        if bytes[at] == b'"' {
+            return at + 1;
+        }
+        at += 2;
     }
-    at + 1
 }
 
 /// Returns the offset after the array or object that starts at `at`.
