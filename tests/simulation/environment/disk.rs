@@ -158,6 +158,8 @@ pub(crate) struct StateDisk {
     pub(crate) written: VecDeque<Commit>,
     /// The id of the data directory. Unlike commits, it is durable as soon as it is set.
     pub(crate) directory_id: Option<u128>,
+    /// Whether a scenario has changed a row directly. The state machine would not notice that in a row that it keeps decoded.
+    pub(crate) is_altered: bool,
 }
 
 impl StateDisk {

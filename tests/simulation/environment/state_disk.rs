@@ -81,8 +81,10 @@ impl View for ProcessState {
 
     /// Node 2 often loses its decoded rows, and node 3 has room for few. Equal hashes show that no result depends on them.
     fn decoded_cache_bytes(&self) -> usize {
-        let index = lock(&self.disk.state).read.position.index.unwrap_or_default();
+        let state = lock(&self.disk.state);
+        let index = state.read.position.index.unwrap_or_default();
         match self.disk.node {
+            _ if state.is_altered => 0,
             2 if index.count_ones().is_multiple_of(3) => 0,
             3 => 4 * 1024,
             _ => 1024 * 1024,

@@ -182,6 +182,7 @@ fn node_that_applies_an_entry_differently_detects_divergence_and_rebuilds() {
             let cell = keys::cell(&check.object, &check.identifier);
             sleep(SECOND).await;
             lock(&diverged.disk.state).read.rows.delete(Table::Cell, &cell);
+            lock(&diverged.disk.state).is_altered = true;
             let proposer = leader.process().expect("the node is running").proposer.clone();
             proposer.execute(None, Operation::Check(check)).await.expect("all nodes are running");
             // The follower's state now differs from the leader's. The follower must reject reads even if the leader is
