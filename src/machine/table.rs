@@ -308,7 +308,7 @@ impl<'a> Overlay<'a> {
         self.put(table, key, codec::encode(value));
     }
 
-    /// Reads a row that the caller will probably change, and then pass to [`Self::write_back`].
+    /// Reads a row that the caller will probably change, and then pass to [`Self::write_and_cache`].
     pub(super) fn read_for_update<T: Record + Debug + PartialEq + 'static>(
         &self,
         table: Table,
@@ -323,7 +323,7 @@ impl<'a> Overlay<'a> {
     }
 
     /// Writes a row like [`Self::write`], and keeps its value for the next [`Self::read_for_update`].
-    pub(super) fn write_back<T: Record + Send + Sync + 'static>(
+    pub(super) fn write_and_cache<T: Record + Send + Sync + 'static>(
         &mut self,
         table: Table,
         key: Vec<u8>,

@@ -54,6 +54,7 @@ fn local_policy_limits(api: &Api, checks: &[&Check]) -> io::Result<PolicyLimits>
         let policy = match policies.entry(type_) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
+                // `None` stands for the policy's own limits, which are listed once.
                 plans.push(None);
                 new.insert(Policy::find(state, object.namespace, type_)?)
             }
