@@ -14,6 +14,8 @@ pub(crate) const BODY_BYTES_DISCARDED_MAX: usize = EVENTS_BYTES_MAX;
 /// Maximum size of a `/log/batch` body from a log shipper: an array of events, or one event per line. It leaves a
 /// margin for Fluent Bit, whose batches are up to 2 MB in its binary format, and grow when converted to JSON.
 pub(crate) const EVENTS_BYTES_MAX: usize = 8 * BODY_BYTES_MAX;
+/// Maximum number of further threads on which one count reads texts.
+pub const QUERY_HELPERS_MAX: usize = 7;
 /// Maximum number of events in a `/log/batch` request from a log shipper.
 pub const EVENTS_MAX: usize = 50_000;
 /// Maximum number of steps in a JSON Pointer into an event. Each step parses the rest of the event again.

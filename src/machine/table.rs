@@ -136,6 +136,11 @@ pub trait Snapshot: View + Send + Sync {
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize)
     -> io::Result<Vec<Row>>;
 
+    /// Calls `work` on this thread, and at the same time on the other cores that a query may use.
+    fn run_on_cores(&self, work: &(dyn Fn() + Sync)) {
+        work();
+    }
+
     /// Returns the result of `derive`, which a store may have cached under `key`.
     ///
     /// # Errors

@@ -537,6 +537,40 @@ fn orders() -> Log {
 }
 
 #[test]
+fn a_count_by_details_in_several_parts_equals_one_that_reads_entry_by_entry() {
+    let log = orders();
+    let count_all = |filter: &Filter, by| {
+        let grouping = Grouping { interval_ms: None, by: Some(GroupBy::parse(by).unwrap()) };
+        let budget = count::Budget { groups: 5_000, bytes: 1 << 20, rows: 20_000 };
+        let (mut groups, mut cursor) = (BTreeMap::<_, u64>::new(), None);
+        loop {
+            let page = count::count_with_budget(
+                &log.rows,
+                &namespace(),
+                filter,
+                &grouping,
+                cursor.as_ref(),
+                budget,
+            )
+            .unwrap();
+            assert!(page.groups.len() <= budget.groups);
+            page.groups
+                .into_iter()
+                .for_each(|(group, count)| *groups.entry(group).or_default() += count);
+            let Some(text) = page.cursor else { return groups };
+            cursor = Some(Cursor::parse(&text, &namespace(), filter, Some(&grouping)).unwrap());
+        }
+    };
+    // Every entry matches this filter, but only a count without one is split into parts.
+    let serial = search("shop.id", "300");
+    for by in ["details.order.id", "details.note", "details.none"] {
+        let groups = count_all(&Filter::default(), by);
+        assert_eq!(groups.values().sum::<u64>(), SEGMENT_ENTRIES + 990, "{by}");
+        assert!(groups == count_all(&serial, by), "{by}");
+    }
+}
+
+#[test]
 fn a_search_for_a_rare_value_reads_far_fewer_rows_than_a_scan() {
     let mut log = orders();
     // These order ids cover every way of storing an entry. Two entries have their own rows, two are

@@ -3,6 +3,7 @@
 //! On a single-threaded runtime, awaited work runs inline instead, because the simulation relies on a deterministic
 //! order of events.
 
+use std::sync::LazyLock;
 use std::{io, thread};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -84,6 +85,23 @@ pub fn run_and_join<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
         let done = thread.expect("a thread can be started").join();
         done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
+}
+
+/// Runs `work` on the current thread, and at the same time on a low-priority thread for each other core, up to `helpers_max`.
+/// Helpers that cannot be started are left out.
+pub fn run_with_helpers(name: &str, helpers_max: usize, work: &(dyn Fn() + Sync)) {
+    static CORES: LazyLock<usize> =
+        LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from));
+    let helpers = if is_single_threaded() { 0 } else { helpers_max.min(*CORES - 1) };
+    thread::scope(|scope| {
+        for _ in 0..helpers {
+            let _ = thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, || {
+                lower_priority(NICE_AWAITED);
+                work();
+            });
+        }
+        work();
+    });
 }
 
 fn is_single_threaded() -> bool {

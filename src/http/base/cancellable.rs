@@ -7,6 +7,9 @@ use tokio_util::sync::CancellationToken;
 
 use tallykeep_machine::{CellSnapshot, DerivedKey, Row, Table, View};
 use tallykeep_query::{Snapshot, SnapshotSource};
+use tallykeep_runtime::background;
+
+use crate::bounds::QUERY_HELPERS_MAX;
 
 /// A snapshot, or a source of snapshots, whose reads fail once they are cancelled.
 pub(crate) struct Cancellable<T> {
@@ -58,6 +61,10 @@ impl Snapshot for Cancellable<Box<dyn Snapshot>> {
     ) -> io::Result<Vec<Row>> {
         self.check_cancelled()?;
         self.read.scan_back(table, from, to, limit)
+    }
+
+    fn run_on_cores(&self, work: &(dyn Fn() + Sync)) {
+        background::run_with_helpers("query", QUERY_HELPERS_MAX, work);
     }
 
     fn get_or_derive(

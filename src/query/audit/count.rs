@@ -13,6 +13,7 @@ use tallykeep_primitives::error::{Error, Result};
 use super::cursor::Cursor;
 use super::details::{DetailsPath, Scalar, to_str};
 use super::filter::{Filter, Order, Scope};
+use super::scan;
 use super::walk::Walk;
 use crate::Snapshot;
 use crate::bounds::{COUNT_BYTES_MAX, COUNT_GROUPS_MAX, QUERY_ROWS_MAX};
@@ -132,6 +133,17 @@ pub(crate) fn count_with_budget(
             if grouping.by.is_none() && filter.is_time_only() {
                 let skipped = reader.skip_interval(snapshot, grouping.interval_ms, rows_read)?;
                 return Ok(skipped.map(|(at_ms, count)| counter.add(at_ms, None, count)));
+            }
+            if let Some(GroupBy::Details(path)) =
+                grouping.by.as_ref().filter(|_| filter.is_time_only())
+            {
+                let Some((shard, unread)) = reader.list_unread() else { return Ok(None) };
+                let add = |at_ms, value: Option<&str>| {
+                    counter.add(at_ms, value, 1);
+                    !counter.is_full()
+                };
+                reader.resume(scan::scan_values(snapshot, shard, unread, path, rows_read, add)?);
+                return Ok(Some(()));
             }
             reader.visit(snapshot, filter, batch_max, rows_read, |entries, sequences, rows_read| {
                 counter.add_entries(snapshot, entries, sequences, rows_read)?;

@@ -15,6 +15,7 @@ pub(crate) mod ledger;
 pub(crate) mod log;
 pub(crate) mod page;
 pub(crate) mod reader;
+mod scan;
 pub(crate) mod selection;
 pub(crate) mod shards;
 pub(crate) mod span;

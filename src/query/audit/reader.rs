@@ -67,6 +67,7 @@ pub fn read_step(
 
 /// The state of reading one shard.
 pub(crate) struct Reader {
+    shard: u64,
     entries: EntryReader,
     index: IndexSearch,
     values: ValueSearch,
@@ -100,6 +101,7 @@ impl Reader {
             later.reverse();
         }
         Ok(Self {
+            shard: shard.number,
             entries: EntryReader::new(shard.number),
             index: IndexSearch::new(shard),
             values: ValueSearch::new(shard, filter),
@@ -196,6 +198,12 @@ impl Reader {
         }
         self.span.resume(Order::Asc, high);
         Ok(Some((first_ms, high - low)))
+    }
+
+    /// Returns the shard's number and its next unread entries, which are in one run; `None` at the end. The filter must be
+    /// ascending, and restrict only the time. The caller reads the entries, and then calls [`Self::resume`].
+    pub fn list_unread(&mut self) -> Option<(u64, Range<u64>)> {
+        self.has_more().then_some((self.shard, self.span.low..self.span.high))
     }
 
     /// Advances to the next range of sequence numbers if the current one is exhausted. Returns true if entries remain.
