@@ -30,8 +30,8 @@ use crate::wire::{SnapshotMeta, Vote};
 
 /// A transfer fails if the receiver has neither read any bytes nor replied for this long.
 pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause after each chunk while the sender is under load, as a multiple of the time that the chunk took.
-const CHUNK_PAUSE_FACTOR: u32 = 3;
+/// The pause after each chunk while the sender is under load is the time that the chunk took, divided by this.
+const CHUNK_PAUSE_DIVISOR: u32 = 2;
 /// The longest such pause. A slower chunk has mostly waited for the network, and used no CPU or disk meanwhile.
 const CHUNK_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Timeout for a peer to install a snapshot.
@@ -170,7 +170,7 @@ pub(crate) async fn send(
             offset += sent;
             if progress.has_changed().is_ok_and(|has_changed| has_changed) {
                 progress.mark_unchanged();
-                sleep(CHUNK_PAUSE_MAX.min(began.elapsed() * CHUNK_PAUSE_FACTOR)).await;
+                sleep(CHUNK_PAUSE_MAX.min(began.elapsed() / CHUNK_PAUSE_DIVISOR)).await;
             }
         }
     }
