@@ -154,7 +154,13 @@ pub fn object_range(namespace: NamespaceId) -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the key of a limiter cell: `namespace ‖ id ‖ identifier`.
 pub fn cell(object: &ObjectRef, identifier: &str) -> Vec<u8> {
-    [&object.namespace.0[..], &object.id.0[..], identifier.as_bytes()].concat()
+    // Unlike `concat`, this copies the parts of known length without a call.
+    let mut key =
+        Vec::with_capacity(object.namespace.0.len() + object.id.0.len() + identifier.len());
+    key.extend_from_slice(&object.namespace.0);
+    key.extend_from_slice(&object.id.0);
+    key.extend_from_slice(identifier.as_bytes());
+    key
 }
 
 /// Splits a key of [`cell`] into the object's key, the namespace and the identifier.

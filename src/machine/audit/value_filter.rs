@@ -59,12 +59,16 @@ pub(super) fn build<'a>(bodies: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
         let mut path = ROOT;
         let mut is_standard = false;
         parents.clear();
-        for token in Tokens(str::from_utf8(body).unwrap_or_default()) {
+        let mut tokens = Tokens(str::from_utf8(body).unwrap_or_default());
+        while let Some(token) = tokens.next() {
             match token.json {
                 _ if token.is_name => {
                     let name = token.decode_string().unwrap_or_default();
                     is_standard = parents.len() == 1 && is_standard_field(&name);
-                    path = extend_path(*parents.last().unwrap_or(&ROOT), &name);
+                    // The scalar of a standard field is omitted, and needs no path.
+                    if !is_standard || tokens.0.starts_with(['{', '[']) {
+                        path = extend_path(*parents.last().unwrap_or(&ROOT), &name);
+                    }
                 }
                 "{" => parents.push(path),
                 "}" => path = parents.pop().unwrap_or(ROOT),
