@@ -76,7 +76,20 @@ impl Link {
         call: Call<Q, R>,
         request: &Q,
     ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
-        let reply = self.send(call.kind(), call.request.encode(request));
+        let request = call.request.encode(request).into();
+        self.call_encoded(call, request)
+    }
+
+    /// Like [`Self::call`], for a request that is already in the call's format.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub fn call_encoded<Q: Message, R: Message>(
+        &self,
+        call: Call<Q, R>,
+        request: Bytes,
+    ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
+        let reply = self.send(call.kind(), request);
         async move {
             call.reply.decode(&reply.await?).map_err(|error| CallError::Failed(error.to_string()))
         }
@@ -85,10 +98,10 @@ impl Link {
     fn send(
         &self,
         kind: u8,
-        payload: Vec<u8>,
+        payload: Bytes,
     ) -> impl Future<Output = Result<Bytes, CallError>> + use<> {
         let (reply, result) = oneshot::channel();
-        let sent = self.calls.try_send(Request { kind, payload: payload.into(), reply });
+        let sent = self.calls.try_send(Request { kind, payload, reply });
         async move {
             sent.map_err(|_| CallError::Overloaded)?;
             result.await.map_err(|_| CallError::Failed("the link was closed".to_owned()))?
@@ -322,7 +335,7 @@ mod tests {
         let (calls, mut waiting) = mpsc::channel(1);
         let calling = async {
             for _ in 0..20 {
-                let call = Link { calls: calls.clone() }.send(1, Vec::new());
+                let call = Link { calls: calls.clone() }.send(1, Bytes::new());
                 let _ = timeout(reply_timeout / 10, call).await;
                 tokio::time::sleep(reply_timeout / 4).await;
             }

@@ -18,6 +18,8 @@ use super::Pending;
 /// The commands of a group, and the callers that wait for their outcomes.
 pub(super) struct Callers {
     commands: Arc<Vec<Command>>,
+    /// The encoding of each command.
+    pub(super) encoded: Vec<Vec<u8>>,
     /// The caller of each command, in the order of the commands. `None` for a caller that already has its result.
     waiting: Vec<Option<Caller>>,
     began: Instant,
@@ -52,11 +54,13 @@ impl Callers {
     pub(super) fn new(group: Vec<Pending>) -> Self {
         let mut commands = Vec::with_capacity(group.len());
         let mut waiting = Vec::with_capacity(group.len());
-        for Pending { command, reply, deadline, traced, .. } in group {
+        let mut encoded = Vec::with_capacity(group.len());
+        for Pending { command, bytes, reply, deadline, traced, .. } in group {
             commands.push(command);
+            encoded.push(bytes);
             waiting.push(Some(Caller { reply, deadline, traced }));
         }
-        Self { commands: Arc::new(commands), waiting, began: Instant::now(), leader: None }
+        Self { commands: Arc::new(commands), encoded, waiting, began: Instant::now(), leader: None }
     }
 
     pub(super) fn commands(&self) -> Arc<Vec<Command>> {
@@ -93,6 +97,8 @@ impl Callers {
         if self.waiting.iter().any(Option::is_none) {
             let mut waits = self.waiting.iter().map(Option::is_some);
             Arc::make_mut(&mut self.commands).retain(|_| waits.next().unwrap_or_default());
+            let mut waits = self.waiting.iter().map(Option::is_some);
+            self.encoded.retain(|_| waits.next().unwrap_or_default());
             self.waiting.retain(Option::is_some);
         }
         if self.waiting.is_empty() { Err(on_timeout()) } else { Ok(()) }
@@ -165,7 +171,10 @@ mod tests {
             let (reply, receiver) = oneshot::channel();
             let deadline = since + Duration::from_secs(*seconds);
             let command = Command::Raise { version };
-            (Pending { command, bytes: 0, reply, since, deadline, traced: None }, receiver)
+            (
+                Pending { bytes: command.encode(), command, reply, since, deadline, traced: None },
+                receiver,
+            )
         });
         let (group, receivers) = pending.unzip();
         (Callers::new(group), receivers)
@@ -215,6 +224,7 @@ mod tests {
         callers.drop_abandoned(nothing_done).unwrap();
         let left = [Command::Raise { version: 0 }, Command::Raise { version: 2 }];
         assert_eq!(*callers.commands(), left);
+        assert_eq!(callers.encoded, left.each_ref().map(Command::encode));
         callers.reply_all(Ok(vec![Outcome::Done, Outcome::Raised { version: 2 }]));
         let results = futures_util::future::join_all(receivers).await;
         let results: Vec<_> =

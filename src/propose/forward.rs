@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
+use tallykeep_machine::{Command, EncodedGroup, Group, GroupOutcome, Outcome};
 use tallykeep_peer::CallError;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_raft::{Leadership, Node};
@@ -96,7 +96,8 @@ impl Forwarder {
             if !unknown {
                 callers.drop_abandoned(on_timeout)?;
             }
-            let group = group_id.to_group(callers.commands());
+            let group =
+                EncodedGroup::assemble(group_id.to_group(callers.commands()), &callers.encoded);
             let was = self.node.leadership();
             callers.leader = self.leader_id(was);
             match callers
@@ -147,11 +148,11 @@ impl Forwarder {
         }
     }
 
-    async fn submit_once(&self, leadership: Leadership, group: Group) -> Attempt {
+    async fn submit_once(&self, leadership: Leadership, group: EncodedGroup) -> Attempt {
         let submitted = async {
             match leadership {
                 Leadership::Local { .. } => self.leader.submit(group).await,
-                Leadership::Remote(leader) => self.forward(leader, &group).await,
+                Leadership::Remote(leader) => self.forward(leader, group).await,
                 Leadership::Unknown => Err(SubmitError::NotLeader),
             }
         };
@@ -163,11 +164,13 @@ impl Forwarder {
         }
     }
 
-    async fn forward(&self, leader: u64, group: &Group) -> Attempt {
-        self.node.call(leader, FORWARD, group).await.map_err(|error| match error {
-            CallError::Failed(_) => SubmitError::Unknown,
-            CallError::Overloaded => SubmitError::Overloaded,
-            CallError::Unreachable(_) => SubmitError::NotLeader,
+    async fn forward(&self, leader: u64, group: EncodedGroup) -> Attempt {
+        self.node.call_encoded(leader, FORWARD, group.into_bytes()).await.map_err(|error| {
+            match error {
+                CallError::Failed(_) => SubmitError::Unknown,
+                CallError::Overloaded => SubmitError::Overloaded,
+                CallError::Unreachable(_) => SubmitError::NotLeader,
+            }
         })?
     }
 
@@ -199,8 +202,9 @@ impl Forwarder {
             let commands = seed.into_iter().chain([open.clone()]);
             // A second session is harmless, so an unknown outcome is treated like a rejection.
             let group = Group::outside_session(commands.collect());
-            let attempt =
-                callers.wait_with_deadlines(self.submit_once(was, group), no_leader_error).await?;
+            let attempt = callers
+                .wait_with_deadlines(self.submit_once(was, group.into()), no_leader_error)
+                .await?;
             if let Ok(GroupOutcome::Done(outcomes)) = &attempt
                 && let Some(Outcome::SessionOpened { session }) = outcomes.last()
             {

@@ -5,11 +5,13 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::iter;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, error::SendError};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use tallykeep_primitives::error::{Error, Result};
@@ -34,24 +36,45 @@ pub(super) struct QueueSender {
 }
 
 impl QueueSender {
-    /// Queues a request, once its client may. Fails if the queue is full, the request's deadline passes first, the quorum is
-    /// lost, or this node is stopping.
+    /// Queues a request, once its client may. Fails if the queue is full, the request's deadline passes first, or the quorum
+    /// is lost.
     pub(super) async fn send(
         &self,
-        pending: Pending,
+        request: impl Commands,
         check_quorum: impl Fn() -> Result<()>,
     ) -> Result<()> {
-        let admission = self.backlog.admit(pending.command.weight(), pending.bytes);
-        let admitted = timeout_at(pending.deadline, admission).await;
+        let commands = request.as_ref();
+        let Some(&Pending { deadline, .. }) = commands.first() else { return Ok(()) };
+        let count = commands.len();
+        let weight = commands.iter().map(|pending| pending.command.weight()).sum();
+        let bytes = commands.iter().map(|pending| pending.bytes.len()).sum();
+        let mut admission = pin!(self.backlog.admit(weight, bytes));
+        // Nearly all requests are admitted at once, and need no timer.
+        let admitted = match admission.as_mut().now_or_never() {
+            Some(admitted) => Ok(admitted),
+            None => Box::pin(timeout_at(deadline, admission)).await,
+        };
         // Otherwise the queue would reject only one group of a client's waiting requests in each `EXPIRY_INTERVAL`.
         check_quorum()?;
         let place = admitted.map_err(|_| queue_timeout_error())??;
-        self.sender.send((pending, place)).map_err(|_| Error::unavailable("this node is stopping"))
+        let places = iter::repeat_with(|| None).take(count - 1).chain([Some(place)]);
+        for (pending, place) in iter::zip(request, places) {
+            // The receiver is gone only if this node is stopping.
+            if let Err(SendError((pending, _))) = self.sender.send((pending, place)) {
+                let _ = pending.reply.send(Err(Error::unavailable("this node is stopping")));
+            }
+        }
+        Ok(())
     }
 }
 
-/// A request, which keeps its place in the backlog until it joins a group or is rejected.
-type Queued = (Pending, Place);
+/// The commands of one request, which share a deadline. A single command is an array, so that it needs no allocation.
+pub(super) trait Commands: AsRef<[Pending]> + IntoIterator<Item = Pending> {}
+
+impl<T: AsRef<[Pending]> + IntoIterator<Item = Pending>> Commands for T {}
+
+/// A command. The last one of a request keeps the request's place in the backlog until it joins a group or is rejected.
+type Queued = (Pending, Option<Place>);
 
 /// The requests that wait on this node, in order.
 pub(super) struct Queue {
@@ -72,7 +95,7 @@ pub(super) async fn send_groups(node: Node, forwarder: Arc<Forwarder>, mut queue
             continue;
         }
         metrics().group_requests.observe(group.len() as f64);
-        let bytes = group.iter().map(|pending| pending.bytes).sum();
+        let bytes = group.iter().map(|pending| pending.bytes.len()).sum();
         window.push(bytes, forwarder.deliver(Callers::new(group)).map(move |()| bytes));
         tokio::select! {
             biased;
@@ -97,18 +120,20 @@ impl Queue {
             Some(first) => first,
             None => self.arriving.recv().await?,
         };
-        let mut bytes = first.bytes;
+        let mut bytes = first.bytes.len();
         let mut operations = first.command.weight();
         let mut group = vec![first];
         while operations < GROUP_COMMANDS_MAX {
             let next = self.waiting.pop_front().or_else(|| self.arriving.try_recv().ok());
             let Some((next, place)) = next else { break };
             let more = next.command.weight();
-            if bytes + next.bytes > self.group_bytes_max || operations + more > GROUP_COMMANDS_MAX {
+            if bytes + next.bytes.len() > self.group_bytes_max
+                || operations + more > GROUP_COMMANDS_MAX
+            {
                 self.waiting.push_front((next, place));
                 break;
             }
-            bytes += next.bytes;
+            bytes += next.bytes.len();
             operations += more;
             group.push(next);
         }
@@ -186,8 +211,9 @@ mod tests {
             let (reply, receiver) = oneshot::channel();
             let deadline = since + Duration::from_secs(seconds);
             let command = Command::Raise { version: 1 };
-            let pending = Pending { command, bytes: 10, reply, since, deadline, traced: None };
-            sender.send(pending, || Ok(())).await.unwrap();
+            let pending =
+                Pending { command, bytes: vec![0; 10], reply, since, deadline, traced: None };
+            sender.send([pending], || Ok(())).await.unwrap();
             receivers.push(receiver);
         }
         let second = receivers.pop().unwrap();
@@ -204,6 +230,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn commands_of_one_request_share_a_place_until_the_last_is_sent() {
+        let (sender, mut queue) = Queue::new(GROUP_BYTES_MAX);
+        let commands = (0..=GROUP_COMMANDS_MAX).map(|_| Command::Raise { version: 1 });
+        let (request, _receivers): (Vec<_>, Vec<_>) =
+            commands.map(|command| Pending::new(command).unwrap()).unzip();
+        sender.send(request, || Ok(())).await.unwrap();
+        for (commands, places) in [(GROUP_COMMANDS_MAX, 1), (1, 0)] {
+            let group = queue.next_group(|| Ok(())).await.unwrap();
+            assert_eq!((group.len(), sender.backlog.request_count()), (commands, places));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn queued_requests_fail_as_unavailable_without_a_quorum() {
         let (sender, mut queue) = Queue::new(GROUP_BYTES_MAX);
         let error = Error::unavailable("no majority");
@@ -212,8 +251,9 @@ mod tests {
             let since = Instant::now();
             let command = Command::Raise { version: 1 };
             let deadline = since + timeout;
-            let pending = Pending { command, bytes: 10, reply, since, deadline, traced: None };
-            sender.send(pending, || Ok(())).await.unwrap();
+            let pending =
+                Pending { command, bytes: vec![0; 10], reply, since, deadline, traced: None };
+            sender.send([pending], || Ok(())).await.unwrap();
             assert!(queue.next_group(|| Err(error.clone())).await.unwrap().is_empty());
             assert_eq!(receiver.await.unwrap().unwrap_err(), error);
             assert_eq!(sender.backlog.request_count(), 0);
@@ -230,10 +270,16 @@ mod tests {
             let since = Instant::now();
             let deadline = since + Duration::from_secs(3);
             let command = Command::Raise { version: client };
-            let pending =
-                Pending { command, bytes: GROUP_BYTES_MAX, reply, since, deadline, traced: None };
+            let pending = Pending {
+                command,
+                bytes: vec![0; GROUP_BYTES_MAX],
+                reply,
+                since,
+                deadline,
+                traced: None,
+            };
             let sender = sender.clone();
-            let send = async move { sender.send(pending, || Ok(())).await };
+            let send = async move { sender.send([pending], || Ok(())).await };
             tokio::spawn(run_for_client([client; 16], send));
             tokio::task::yield_now().await;
         }

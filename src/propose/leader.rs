@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use tallykeep_machine::{
     Batch, Command, EncodedGroup, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES,
 };
+use tallykeep_primitives::codec;
 use tallykeep_raft::{BatchTime, Leadership, Node, ProposeError};
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_runtime::task_monitor::Tasks;
@@ -68,7 +69,10 @@ impl LeaderQueue {
     ) -> Result<GroupOutcome, SubmitError> {
         let group = group.into();
         let is_bulk = group.size_bytes() > BULK_BYTES_MIN
-            && group.commands.first().is_some_and(super::is_bulk);
+            && group
+                .commands
+                .first()
+                .is_some_and(|first| super::is_bulk([first], || codec::encoded_len(first)));
         let _permit = match is_bulk {
             true => {
                 let commit_wait = self.node.majority_round_trip();
@@ -258,9 +262,9 @@ async fn append_batch(
     }
     let mut random = [0; RANDOM_BYTES];
     rand::rng().fill(&mut random);
-    let batch = Batch::assemble(stamp.steady_ms, random, &groups);
-    metrics().batch_bytes.inc_by(batch.len() as u64);
-    let applied = node.propose(term, batch).await?;
+    let (batch, bytes) = Batch::assemble(stamp.steady_ms, random, groups);
+    metrics().batch_bytes.inc_by(bytes.len() as u64);
+    let applied = node.propose(term, (batch, bytes)).await?;
     Ok((stamp, async move {
         let mut outcomes = applied.await?;
         node.on_batch_applied(stamp);

@@ -50,9 +50,8 @@ pub use top_k::{Denials, LimiterDenials};
 
 use tallykeep_machine::{
     Command, Demand, Demands, ExplicitSettings, IdempotencyKey, NamespaceId, NewEntry, ObjectRef,
-    Operation, OperationResult, Outcome, SINCE_0_7, Settings, SettingsRecord,
+    Operation, OperationResult, Outcome, SINCE_0_7, Settings, SettingsRecord, VERSION_MIN,
 };
-use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
@@ -65,14 +64,15 @@ use crate::bounds::{
 };
 use callers::Reply;
 use demands::DemandReporter;
-use groups::{Queue, QueueSender};
+use groups::{Commands, Queue, QueueSender};
 use quota_warnings::QuotaWarnings;
 use top_k::TopK;
 
 /// A command that waits for its outcome.
 struct Pending {
     command: Command,
-    bytes: usize,
+    /// The command's encoding.
+    bytes: Vec<u8>,
     reply: oneshot::Sender<Reply>,
     /// When the command was queued.
     since: Instant,
@@ -83,6 +83,20 @@ struct Pending {
 }
 
 impl Pending {
+    /// Encodes a command of the current request. Also returns the receiver of its reply.
+    fn new(command: Command) -> Result<(Self, oneshot::Receiver<Reply>)> {
+        let bytes = command.encode();
+        if bytes.len() > COMMAND_BYTES_MAX {
+            let message = "the request is too large for the log: send fewer entries at once";
+            return Err(Error::new(Code::BodyTooLarge, message));
+        }
+        let (reply, receiver) = oneshot::channel();
+        let since = Instant::now();
+        let traced = tallykeep_trace::current();
+        let deadline = deadline::current() - DEADLINE_MARGIN;
+        Ok((Self { command, bytes, reply, since, deadline, traced }, receiver))
+    }
+
     /// Returns true if the command has timed out, or its caller has disconnected.
     fn is_abandoned(&self, now: Instant) -> bool {
         self.deadline <= now || self.reply.is_closed()
@@ -134,12 +148,36 @@ impl Proposer {
             None => Command::One(operation),
             Some(_) => Command::Several { key, operations: vec![operation] },
         };
-        let (outcome, proposed) = self.propose_and_keep(command).await?;
-        let result = match outcome {
-            Outcome::Several(mut results) if results.len() == 1 => results.remove(0),
-            outcome => OperationResult { outcome, replayed: false },
-        };
-        Ok((result, proposed))
+        self.propose_and_keep(command).await.map(to_operation_result)
+    }
+
+    /// Applies each operation as a command with its own key. The commands are admitted together, as one request.
+    ///
+    /// # Errors
+    /// As [`Proposer::execute`], if any operation has no outcome. The code is `UnknownOutcome` unless none was applied.
+    pub async fn execute_each(
+        &self,
+        operations: impl IntoIterator<Item = (IdempotencyKey, Operation)>,
+    ) -> Result<(Vec<OperationResult>, Vec<Proposed>)> {
+        self.node.check_quorum()?;
+        let (mut request, mut receivers) = (Vec::new(), Vec::new());
+        for (key, operation) in operations {
+            let command = Command::Several { key: Some(key), operations: vec![operation] };
+            self.node.check_disk_space(command.on_low_disk())?;
+            let (pending, receiver) = self.prepare(command).await?;
+            request.push(pending);
+            receivers.push(receiver);
+        }
+        self.enqueue(request).await?;
+        let mut replies = Vec::with_capacity(receivers.len());
+        for receiver in receivers {
+            replies.push(receive_reply(receiver).await.map(to_operation_result));
+        }
+        let is_unapplied =
+            |reply: &Result<_>| matches!(reply, Err(error) if error.code != Code::UnknownOutcome);
+        let may_be_applied = !replies.iter().all(is_unapplied);
+        let executed = replies.into_iter().collect::<Result<_>>();
+        executed.map_err(|error| if may_be_applied { Error::unknown_outcome() } else { error })
     }
 
     /// Applies operations atomically and in order, and returns their outcomes. With an idempotency key, each is applied
@@ -293,24 +331,27 @@ impl Proposer {
 
     /// Queues a command and waits for its outcome, until the request's deadline.
     async fn submit(&self, command: Command) -> Reply {
-        self.require_version(command.min_version()).await?;
-        let bytes = codec::encoded_len(&command);
-        if bytes > COMMAND_BYTES_MAX {
-            let message = "the request is too large for the log: send fewer entries at once";
-            return Err(Error::new(Code::BodyTooLarge, message));
+        let (pending, receiver) = self.prepare(command).await?;
+        self.enqueue([pending]).await?;
+        receive_reply(receiver).await
+    }
+
+    /// Encodes a command, once the cluster supports its version.
+    async fn prepare(&self, command: Command) -> Result<(Pending, oneshot::Receiver<Reply>)> {
+        let version = command.min_version();
+        if version > VERSION_MIN && version > self.node.progress().borrow().version {
+            // The box keeps this rare wait out of the future of every request.
+            Box::pin(self.require_version(version)).await?;
         }
-        let queue = if is_bulk(&command) { &self.bulk_queue } else { &self.queue };
-        let (reply, outcome) = oneshot::channel();
-        let since = Instant::now();
-        let traced = tallykeep_trace::current();
-        let deadline = deadline::current() - DEADLINE_MARGIN;
-        let pending = Pending { command, bytes, reply, since, deadline, traced };
-        queue.send(pending, || self.node.check_quorum()).await?;
-        // No timer is needed here, because the queue or the group replies by the deadline.
-        let (outcome, proposed) =
-            outcome.await.unwrap_or_else(|_| Err(Error::unknown_outcome()))?;
-        observe::count_checks(&outcome);
-        Ok((outcome, proposed))
+        Pending::new(command)
+    }
+
+    /// Queues the commands of one request: all of them, or none.
+    async fn enqueue(&self, request: impl Commands) -> Result<()> {
+        let commands = request.as_ref().iter().map(|pending| &pending.command);
+        let bytes = || request.as_ref().iter().map(|pending| pending.bytes.len()).sum();
+        let queue = if is_bulk(commands, bytes) { &self.bulk_queue } else { &self.queue };
+        queue.send(request, || self.node.check_quorum()).await
     }
 
     /// Returns how full this node's fuller queue is, in percent of its request limit or its byte limit, whichever is higher.
@@ -335,10 +376,30 @@ impl Proposer {
     }
 }
 
-/// Returns true if a command contains several audit entries, or a large one.
-fn is_bulk(command: &Command) -> bool {
-    let entries: usize = command.operations().iter().map(Operation::entry_count).sum();
-    entries > 1 || entries == 1 && codec::encoded_len(command) > BULK_BYTES_MIN
+/// Waits for the outcome of a queued command. No timer is needed, because the queue or the group replies by the deadline.
+async fn receive_reply(receiver: oneshot::Receiver<Reply>) -> Reply {
+    let (outcome, proposed) = receiver.await.unwrap_or_else(|_| Err(Error::unknown_outcome()))?;
+    observe::count_checks(&outcome);
+    Ok((outcome, proposed))
+}
+
+/// Returns the result of a command's only operation.
+fn to_operation_result((outcome, proposed): (Outcome, Proposed)) -> (OperationResult, Proposed) {
+    let result = match outcome {
+        Outcome::Several(mut results) if results.len() == 1 => results.remove(0),
+        outcome => OperationResult { outcome, replayed: false },
+    };
+    (result, proposed)
+}
+
+/// Returns true if the commands of a request contain several audit entries, or a large one.
+fn is_bulk<'a>(
+    commands: impl IntoIterator<Item = &'a Command>,
+    size_bytes: impl FnOnce() -> usize,
+) -> bool {
+    let operations = commands.into_iter().flat_map(Command::operations);
+    let entries: usize = operations.map(Operation::entry_count).sum();
+    entries > 1 || entries == 1 && size_bytes() > BULK_BYTES_MIN
 }
 
 /// Fails with `NotYetSupported` if a command needs a newer format version than the cluster has enabled.

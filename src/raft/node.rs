@@ -446,7 +446,7 @@ impl Node {
         self.inner.peers.majority_round_trip()
     }
 
-    /// Proposes a batch in `term`. Batches are appended in call order. The returned future yields one outcome per group
+    /// Proposes a batch with its encoding in `term`. Batches are appended in call order. The returned future yields one outcome per group
     /// once this node has applied the batch.
     ///
     /// # Errors
@@ -454,11 +454,11 @@ impl Node {
     pub async fn propose(
         &self,
         term: u64,
-        batch: Vec<u8>,
+        (batch, bytes): (tallykeep_machine::Batch, Vec<u8>),
     ) -> ProposeResult<impl Future<Output = ProposeResult<Vec<GroupOutcome>>> + use<>> {
         self.inner.check_data_intact().map_err(|_| ProposeError::NotLeader)?;
         let (responder, done) = ProgressResponder::complete_only();
-        let batch = EncodedBatch(Bytes::from(batch));
+        let batch = EncodedBatch::new(Bytes::from(bytes), Some(batch));
         let write = self.inner.raft.write(batch).with_leader(term).responder(responder);
         write.await.map_err(|_| ProposeError::Stopped)?;
         Ok(async move {
@@ -481,6 +481,20 @@ impl Node {
         call: Call<Q, R>,
         request: &Q,
     ) -> Result<R, CallError> {
+        let request = call.request.encode(request).into();
+        self.call_encoded(peer, call, request).await
+    }
+
+    /// Like [`Self::call`], for a request that is already in the call's format.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub async fn call_encoded<Q: Message, R: Message>(
+        &self,
+        peer: u64,
+        call: Call<Q, R>,
+        request: Bytes,
+    ) -> Result<R, CallError> {
         let peers = &self.inner.peers;
         let link = peers.link(peer).or_else(|| {
             // The peer may have been added a moment ago.
@@ -489,7 +503,7 @@ impl Node {
         });
         let link =
             link.ok_or_else(|| CallError::Unreachable(format!("node {peer} is not a member")))?;
-        link.call(call, request).await
+        link.call_encoded(call, request).await
     }
 
     /// Checks that this node can serve clients, according to the last readiness probe.

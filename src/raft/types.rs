@@ -1,11 +1,14 @@
 //! The type configuration for openraft, and aliases for its generic types.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use tallykeep_machine::GroupOutcome;
+use tallykeep_machine::{Batch, GroupOutcome};
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft. As in standard Raft, each term has at most one leader.
@@ -17,10 +20,47 @@ openraft::declare_raft_types!(
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
 );
 
-/// A [`tallykeep_machine::Batch`] as the leader encoded it. It stays encoded until it is applied.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("batch of {} bytes", _0.len())]
-pub struct EncodedBatch(pub Bytes);
+/// A [`Batch`] as the leader encoded it.
+#[derive(Clone, Debug, derive_more::Display)]
+#[display("batch of {} bytes", bytes.len())]
+pub struct EncodedBatch {
+    /// What is logged and replicated.
+    pub bytes: Bytes,
+    /// The batch, from when this node has built or decoded it until it is applied. All clones of an entry share it.
+    decoded: Arc<Mutex<Option<Batch>>>,
+}
+
+impl EncodedBatch {
+    /// Wraps the bytes of a batch. `decoded` is the batch from which they were encoded, if this node has it.
+    pub fn new(bytes: Bytes, decoded: Option<Batch>) -> Self {
+        Self { bytes, decoded: Arc::new(decoded.into()) }
+    }
+
+    /// Returns the batch, and keeps it for [`Self::take`].
+    pub(crate) fn decode(&self, version_max: u8) -> io::Result<Batch> {
+        let batch = self.take(version_max)?;
+        *self.decoded.lock() = Some(batch.clone());
+        Ok(batch)
+    }
+
+    /// Returns the batch, and frees this entry's copy. Fails like [`Batch::decode`].
+    pub(crate) fn take(&self, version_max: u8) -> io::Result<Batch> {
+        let Some(batch) = self.decoded.lock().take() else {
+            return Batch::decode(&self.bytes, version_max);
+        };
+        Batch::read_version(&self.bytes, version_max)?;
+        debug_assert_eq!(Batch::decode(&self.bytes, version_max)?, batch, "what other nodes apply");
+        Ok(batch)
+    }
+}
+
+impl PartialEq for EncodedBatch {
+    fn eq(&self, other: &Self) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl Eq for EncodedBatch {}
 
 /// The result of applying an entry: an outcome per group of its batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

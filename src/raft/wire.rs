@@ -154,7 +154,7 @@ impl From<&types::Entry> for Entry {
     fn from(types::Entry { log_id, payload }: &types::Entry) -> Self {
         let payload = match payload {
             EntryPayload::Blank => Payload::Blank,
-            EntryPayload::Normal(batch) => Payload::Batch(batch.0.clone()),
+            EntryPayload::Normal(batch) => Payload::Batch(batch.bytes.clone()),
             EntryPayload::Membership(membership) => Payload::Membership(membership.into()),
         };
         Self { id: (*log_id).into(), payload }
@@ -165,7 +165,7 @@ impl From<Entry> for types::Entry {
     fn from(Entry { id, payload }: Entry) -> Self {
         let payload = match payload {
             Payload::Blank => EntryPayload::Blank,
-            Payload::Batch(batch) => EntryPayload::Normal(EncodedBatch(batch)),
+            Payload::Batch(batch) => EntryPayload::Normal(EncodedBatch::new(batch, None)),
             Payload::Membership(membership) => EntryPayload::Membership(membership.into()),
         };
         Self { log_id: id.into(), payload }
@@ -344,7 +344,7 @@ mod tests {
         let voters = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 4])];
         let payloads = [
             EntryPayload::Blank,
-            EntryPayload::Normal(EncodedBatch(Bytes::from_static(b"batch"))),
+            EntryPayload::Normal(EncodedBatch::new(Bytes::from_static(b"batch"), None)),
             EntryPayload::Membership(types::Membership::new(voters, nodes).unwrap()),
         ];
         let entry = |(index, payload)| types::Entry { log_id: id(3, index), payload };

@@ -11,7 +11,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
-use tallykeep_machine::{Batch, Effects, Event, Machine, SteadyMs, check_state_version};
+use tallykeep_machine::{Effects, Event, Machine, SteadyMs, check_state_version};
 use tallykeep_runtime::background::{blocking, run_blocking, run_in_place};
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{Snapshots, StateStorage};
@@ -143,7 +143,7 @@ impl StateMachine {
         for entry in entries {
             let index = entry.0.index();
             let applied = match &entry.0.payload {
-                EntryPayload::Normal(batch) if batch.0.len() > SHORT_BATCH_BYTES_MAX => {
+                EntryPayload::Normal(batch) if batch.bytes.len() > SHORT_BATCH_BYTES_MAX => {
                     run_in_place(|| self.apply_one(entry))
                 }
                 _ => self.apply_one(entry),
@@ -171,7 +171,7 @@ impl StateMachine {
             }
             EntryPayload::Normal(batch) => {
                 let timer = metrics().apply_seconds.start_timer();
-                let batch = Batch::decode(&batch.0, self.version_max)?;
+                let batch = batch.take(self.version_max)?;
                 self.read_ahead.finish_prefetch(&batch)?;
                 let mut apply = || self.machine.apply(&*self.store, &batch);
                 // A tick takes milliseconds, although its entry is tiny.

@@ -58,10 +58,10 @@ impl ReadAhead {
         for entry in entries {
             let EntryPayload::Normal(batch) = &entry.payload else { continue };
             let all = self.clone();
-            let batch = batch.0.clone();
+            let batch = batch.clone();
             spawn_blocking(move || {
                 // The state machine reports decoding errors.
-                let Ok(batch) = Batch::decode(&batch, all.version_max) else { return };
+                let Ok(batch) = batch.decode(all.version_max) else { return };
                 let cells = batch.cell_keys();
                 let share = cells.len().div_ceil(THREADS_MAX).max(READ_KEYS_MAX);
                 for cells in cells.chunks(share) {

@@ -92,7 +92,7 @@ impl Survivor {
         for index in (first_unapplied..=last.index).rev() {
             let entry = raft_log.try_get_log_entries(index..=index).await?.pop();
             if let Some(EntryPayload::Normal(batch)) = entry.map(|entry| entry.payload) {
-                steady_ms = Batch::decode(&batch.0, VERSION_MAX)?.at_ms;
+                steady_ms = Batch::decode(&batch.bytes, VERSION_MAX)?.at_ms;
                 break;
             }
         }
