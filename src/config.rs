@@ -229,7 +229,7 @@ pub struct IdempotencySettings {
     #[schemars(range(min = KEY_RETENTION_MS_MIN, max = KEY_RETENTION_MS_MAX))]
     pub retention: Option<Millis>,
     /// Maximum number of stored responses. Each needs about 150 bytes of disk space, or up to 900 if a check has
-    /// several limits. One client can use half of the capacity that other clients leave free; its checks and its audit
+    /// several limits. Ten responses of one batch count as one if its key expires within ten minutes. One client can use half of the capacity that other clients leave free; its checks and its audit
     /// entries are counted separately. Beyond that, its requests with new keys are rejected with status 507.
     #[schemars(extend("default" = KEY_OUTCOMES_MAX_DEFAULT))]
     pub responses_max: Option<u64>,

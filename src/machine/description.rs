@@ -106,7 +106,7 @@ impl Operation {
     }
 
     /// Returns the checks that this operation decides.
-    pub(super) fn checks(&self) -> &[Check] {
+    pub fn checks(&self) -> &[Check] {
         if let Target::Checks(checks) = self.describe().target { checks } else { &[] }
     }
 

@@ -80,6 +80,11 @@ pub const KEY_OUTCOMES_MAX_DEFAULT: u64 = 20_000_000;
 /// Maximum lifetime of an idempotency key whose checks can be cancelled, in ms. A cancellation lowers a bill without the scope
 /// `billing`, so it must not reach far back.
 pub const CANCELLABLE_MS_MAX: u64 = 10 * 60 * 1000;
+/// An idempotency key that expires within this many ms is *brief*.
+pub const BRIEF_KEY_MS_MAX: u64 = 10 * 60 * 1000;
+/// This many outcomes of one request with a brief key count as one towards the capacity for outcomes. They share a row, and the
+/// rate at which a cluster can store them bounds their size.
+pub const BRIEF_OUTCOMES_PER_UNIT: u64 = 10;
 /// Maximum number of policies across all bindings.
 pub const POLICIES_MAX: u64 = 1000;
 /// Maximum number of plans of one policy.

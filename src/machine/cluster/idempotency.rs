@@ -28,14 +28,14 @@ use tallykeep_primitives::codec::{self, Record};
 use crate::audit::redaction;
 use crate::command::{IdempotencyKey, Operation, Reserve};
 use crate::error::{ApplyResult, catch_rejection, into_outcome};
-use crate::format::RESERVATION_KEPT_MS;
+use crate::format::{BRIEF_KEY_MS_MAX, BRIEF_OUTCOMES_PER_UNIT, RESERVATION_KEPT_MS};
 use crate::keys::{self, SteadyAlarm};
 use crate::limits::gateway::GatewayMode;
 use crate::limits::limiter::Rule;
 use crate::limits::reservation;
 use crate::outcome::{OperationResult, Outcome, Rejection};
 use crate::table::{Overlay, Table, View, corrupt, read};
-use crate::{SteadyMs, Transaction};
+use crate::{SINCE_0_7, SteadyMs, Transaction};
 
 /// Maximum number of idempotency keys that one row of the alarm table schedules for removal.
 const ALARM_KEYS_MAX: usize = 64;
@@ -94,6 +94,15 @@ impl KeyRecord {
             return Err(Rejection::KeyReused.into());
         }
         Ok(record)
+    }
+
+    /// Returns how much capacity `count` more outcomes of this key use.
+    fn weigh_outcomes(&self, tx: &Transaction, count: usize) -> u64 {
+        let is_brief = self.expires_ms.duration_since_ms(tx.steady_ms()) <= BRIEF_KEY_MS_MAX;
+        match is_brief && *tx.version >= SINCE_0_7 {
+            true => (count as u64).div_ceil(BRIEF_OUTCOMES_PER_UNIT),
+            false => count as u64,
+        }
     }
 }
 
@@ -293,7 +302,7 @@ impl IdempotencyStore {
         let own = used.count_at(tx.steady_ms());
         let others = self.totals.used.count_at(tx.steady_ms()).saturating_sub(own);
         let share = bounds::share(tx.settings.idempotency.responses_max, others);
-        if new_count > 0 && own.saturating_add(new_count as u64) > share {
+        if new_count > 0 && own.saturating_add(record.weigh_outcomes(tx, new_count)) > share {
             return Err(Rejection::KeysFull.into());
         }
         Ok(())
@@ -308,7 +317,7 @@ impl IdempotencyStore {
         stored_count: usize,
         new_count: usize,
     ) {
-        let new_count = new_count as u64;
+        let new_count = record.weigh_outcomes(tx, new_count);
         if new_count > 0 {
             let pending = self.added.get_mut(&record.client).expect("the capacity was checked");
             let ids = pending.ids.entry(record.removed_ms).or_default();

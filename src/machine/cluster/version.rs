@@ -69,11 +69,16 @@ impl Batch {
     /// # Errors
     /// `InvalidData`, with the required version or a description of the corruption.
     pub fn decode(bytes: &[u8], max: u8) -> io::Result<Self> {
+        codec::decode_versioned(Self::read_version(bytes, max)?, bytes)
+    }
+
+    /// Returns the version of an encoded batch.
+    ///
+    /// # Errors
+    /// `InvalidData` if it is later than `max`.
+    pub fn read_version(bytes: &[u8], max: u8) -> io::Result<u8> {
         let version = bytes.first().map_or(VERSION_MIN, |version| VERSION_MIN.max(*version));
-        if version > max {
-            return Err(too_new_error("a log entry", version, max));
-        }
-        codec::decode_versioned(version, bytes)
+        if version > max { Err(too_new_error("a log entry", version, max)) } else { Ok(version) }
     }
 }
 

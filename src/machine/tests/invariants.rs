@@ -14,7 +14,10 @@ use crate::cluster::idempotency::{KeyRecord, KeyUsage};
 use crate::cluster::quota;
 use crate::cluster::token::TokenTotals;
 use crate::cluster::version;
-use crate::format::{LATE_USAGE_MS_MAX, PLANS_MAX, POLICIES_MAX, TOKENS_MAX};
+use crate::format::{
+    BRIEF_KEY_MS_MAX, BRIEF_OUTCOMES_PER_UNIT, LATE_USAGE_MS_MAX, PLANS_MAX, POLICIES_MAX,
+    TOKENS_MAX,
+};
 use crate::keys::{Alarm, SteadyAlarm};
 use crate::limits::billing::{
     self, Account, BillingRecord, FinishedGrant, GrantHistory, PeriodUsage, TypeTotals,
@@ -295,7 +298,9 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
         };
         assert!(rows.table(Table::Alarm).any(lists_key), "a key has an alarm");
         if steady_ms < record.expires_ms {
-            outcomes += record.outcomes.len() as u64;
+            let is_brief = record.expires_ms.duration_since_ms(steady_ms) <= BRIEF_KEY_MS_MAX;
+            let per_unit = if is_brief { BRIEF_OUTCOMES_PER_UNIT } else { 1 };
+            outcomes += (record.outcomes.len() as u64).div_ceil(per_unit);
         }
     }
     assert_eq!(machine.idempotency.totals.alarms, found.len() as u64, "wrong number of key alarms");

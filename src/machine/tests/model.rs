@@ -454,7 +454,9 @@ impl Model {
             key_usage.map(|(_, _, outcomes)| outcomes).sum()
         };
         let before = record.outcomes.len();
-        let needed = used_capacity(true) + operations.len() - before;
+        let is_brief = record.expires_ms.duration_since_ms(steady_ms) <= 600_000;
+        let per_unit = if is_brief && self.version >= crate::SINCE_0_7 { 10 } else { 1 };
+        let needed = used_capacity(true) + (operations.len() - before).div_ceil(per_unit);
         // A client may use half of the capacity that other clients have left free, rounded up.
         let left = settings.responses_max.saturating_sub(used_capacity(false) as u64);
         if before < operations.len() && needed as u64 > left - left / 2 {
@@ -476,7 +478,7 @@ impl Model {
         let results = results.collect();
         let kept = record.outcomes.len() - before;
         if kept > 0 {
-            self.key_usage.push((record.client, record.removed_ms, kept));
+            self.key_usage.push((record.client, record.removed_ms, kept.div_ceil(per_unit)));
             self.keys.insert(key.id, record);
         }
         Outcome::Several(results)
