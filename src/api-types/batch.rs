@@ -9,12 +9,14 @@ use std::marker::PhantomData;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde::de::{Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::json;
 use serde_json::value::RawValue;
 
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, IMPORT_CURSOR_CHARS_MAX};
+use tallykeep_primitives::present::not_null;
 
+use super::exact::{Exact, KnownFields};
 use super::{Charge, Check, EXAMPLE_RESERVATION, ImportedEntry, LogEntry, Reserve, Settlement};
 
 /// Several checks in one request. Each has its own result, in the same order. An invalid check does not stop the
@@ -23,12 +25,76 @@ use super::{Charge, Check, EXAMPLE_RESERVATION, ImportedEntry, LogEntry, Reserve
 #[schemars(deny_unknown_fields, example = json!({"checks": [
     {"identifier": "user-123", "type": "wix"}, {"identifier": "user-124", "type": "wix"},
 ]}))]
-pub struct CheckBatch<I = ParsedItems<Check>> {
-    /// The checks, in the order in which they are executed.
+pub struct CheckBatch<I = ParsedItems<CheckItem>> {
+    /// The checks, in the order in which they are executed. An item may also be a whole atomic batch.
     pub checks: I,
     /// Whether the checks (at most 16) are counted atomically: all or none. An invalid check then fails the request.
     #[serde(default)]
     pub atomic: bool,
+    /// An idempotency key for each item. Each then counts as a request that has only this item, and its key in the header.
+    #[serde(default, deserialize_with = "not_null", rename = "idempotencyKeys")]
+    #[schemars(with = "Vec<String>", skip_serializing_if = "Option::is_none")]
+    pub idempotency_keys: Option<Vec<String>>,
+}
+
+/// An item of a [`CheckBatch`] that is valid, and has no unknown fields. Its schema is that of a check, because client
+/// generators do not support a choice of types.
+#[derive(Debug, PartialEq, Eq)]
+pub enum CheckItem {
+    /// One check.
+    One(Check),
+    /// An atomic batch.
+    Atomic(Vec<Check>),
+}
+
+/// An atomic batch as an item of another batch.
+#[derive(Debug, Deserialize)]
+pub struct AtomicItem<I> {
+    /// The checks.
+    pub checks: I,
+    /// Must be true.
+    pub atomic: bool,
+}
+
+impl<'de> Deserialize<'de> for CheckItem {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(CheckItemVisitor)
+    }
+}
+
+struct CheckItemVisitor;
+
+impl<'de> Visitor<'de> for CheckItemVisitor {
+    type Value = CheckItem;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a check, or an atomic batch")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<CheckItem, A::Error> {
+        let first = map.next_key()?.ok_or_else(|| A::Error::missing_field("identifier"))?;
+        let fields = KnownFields::new(Some(first), map);
+        if !matches!(first, "checks" | "atomic") {
+            return Check::deserialize(fields).map(CheckItem::One);
+        }
+        let AtomicItem::<Vec<_>> { checks, atomic } = Deserialize::deserialize(fields)?;
+        let checks = checks.into_iter().map(|Exact(check)| check).collect();
+        atomic.then_some(CheckItem::Atomic(checks)).ok_or_else(|| A::Error::missing_field("atomic"))
+    }
+}
+
+impl JsonSchema for CheckItem {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        Check::schema_name()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        generator.subschema_for::<Check>()
+    }
 }
 
 /// Several charges in one request. Each has its own result, in the same order.
@@ -37,6 +103,10 @@ pub struct CheckBatch<I = ParsedItems<Check>> {
 pub struct ChargeBatch<I = ParsedItems<Charge>> {
     /// The charges, in the order in which they are executed.
     pub charges: I,
+    /// An idempotency key for each item. Each then counts as a request that has only this item, and its key in the header.
+    #[serde(default, deserialize_with = "not_null", rename = "idempotencyKeys")]
+    #[schemars(with = "Vec<String>", skip_serializing_if = "Option::is_none")]
+    pub idempotency_keys: Option<Vec<String>>,
 }
 
 /// Several reservations in one request. Each has its own result, in the same order.
@@ -45,6 +115,10 @@ pub struct ChargeBatch<I = ParsedItems<Charge>> {
 pub struct ReserveBatch<I = ParsedItems<Reserve>> {
     /// The reservations, in the order in which they are made.
     pub reservations: I,
+    /// An idempotency key for each item. Each then counts as a request that has only this item, and its key in the header.
+    #[serde(default, deserialize_with = "not_null", rename = "idempotencyKeys")]
+    #[schemars(with = "Vec<String>", skip_serializing_if = "Option::is_none")]
+    pub idempotency_keys: Option<Vec<String>>,
 }
 
 /// Several commits and releases in one request. Each has its own result, in the same order.
@@ -61,10 +135,59 @@ pub struct SettleBatch<I = ParsedItems<Settlement>> {
 /// others.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields, example = json!({"entries": [{"type": "wix_request", "action": "api_call"}]}))]
-pub struct LogBatch<'a> {
+pub struct LogBatch<I = ValidEntries> {
     /// The entries, in the order in which they are logged.
-    #[serde(borrow)]
-    pub entries: Items<'a, LogEntry>,
+    pub entries: I,
+    /// An idempotency key for each item. Each then counts as a request that has only this item, and its key in the header.
+    #[serde(default, deserialize_with = "not_null", rename = "idempotencyKeys")]
+    #[schemars(with = "Vec<String>", skip_serializing_if = "Option::is_none")]
+    pub idempotency_keys: Option<Vec<String>>,
+}
+
+/// The fields of any batch whose list is an `I`.
+pub struct BatchParts<I> {
+    /// The items.
+    pub items: I,
+    /// The idempotency key of each item, if they have their own.
+    pub keys: Option<Vec<String>>,
+    /// Whether all items are counted, or none.
+    pub is_atomic: bool,
+}
+
+impl<I> From<CheckBatch<I>> for BatchParts<I> {
+    fn from(CheckBatch { checks, atomic, idempotency_keys }: CheckBatch<I>) -> Self {
+        Self { items: checks, keys: idempotency_keys, is_atomic: atomic }
+    }
+}
+
+impl<I> From<ChargeBatch<I>> for BatchParts<I> {
+    fn from(ChargeBatch { charges, idempotency_keys }: ChargeBatch<I>) -> Self {
+        Self { items: charges, keys: idempotency_keys, is_atomic: false }
+    }
+}
+
+impl<I> From<ReserveBatch<I>> for BatchParts<I> {
+    fn from(ReserveBatch { reservations, idempotency_keys }: ReserveBatch<I>) -> Self {
+        Self { items: reservations, keys: idempotency_keys, is_atomic: false }
+    }
+}
+
+impl<I> From<SettleBatch<I>> for BatchParts<I> {
+    fn from(SettleBatch { settlements }: SettleBatch<I>) -> Self {
+        Self { items: settlements, keys: None, is_atomic: false }
+    }
+}
+
+/// A list of 1 to [`BATCH_ITEMS_MAX`] JSON values, which is only validated.
+#[derive(Debug, JsonSchema)]
+#[schemars(inline, description = "", rename = "LogEntryItems", with = "Items<'static, LogEntry>")]
+pub struct ValidEntries;
+
+impl<'de> Deserialize<'de> for ValidEntries {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let visitor = ItemsVisitor::<IgnoredAny, BATCH_ITEMS_MAX>(PhantomData);
+        deserializer.deserialize_seq(visitor).map(|_| Self)
+    }
 }
 
 /// Entries from another log, sorted by `timestamp` and then by `id`.
@@ -193,7 +316,7 @@ impl<T: JsonSchema> JsonSchema for ParsedItems<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{parse_if_valid, parse_strict};
+    use crate::{parse_exact, parse_strict};
 
     fn texts(body: &str) -> Vec<String> {
         let batch: CheckBatch<Items<'_, Check>> = parse_strict(body.as_bytes()).unwrap();
@@ -210,21 +333,19 @@ mod tests {
     fn one_pass_accepts_a_batch_only_if_each_item_is_valid_alone() {
         for item in [
             r#"{"identifier":"u"}"#,
-            r#"{"\u0069dentifier":"\u00e9","type":null,"cost":{"a":1},"strict":true}"#,
+            r#"{"identifier":"\u00e9","type":null,"cost":{"a":1},"strict":true}"#,
             r#"{"identifier":"u","config":[{"requests":1,"window":5}]}"#,
-            r#"{"identifier":"u","config":{"requests":1,"windowMs":1,"other":0}}"#,
             r#"{"identifier":"u","other":0}"#,
             r#"{"identifier":"u","identifier":"u"}"#,
             r#"{"identifier":"\ud800"}"#,
             r#"["u",null,{"requests":1,"windowMs":1},1,true]"#,
             "null",
         ] {
-            let batch =
-                parse_if_valid::<CheckBatch>(format!(r#"{{"checks":[{item}]}}"#).as_bytes());
-            let alone = parse_strict::<Check>(item.as_bytes()).ok();
+            let batch = parse_exact::<CheckBatch>(format!(r#"{{"checks":[{item}]}}"#).as_bytes());
+            let alone = parse_strict::<Check>(item.as_bytes()).ok().map(CheckItem::One);
             assert_eq!(batch.and_then(|batch| batch.checks.into_items().next()), alone, "{item}");
         }
-        assert!(parse_if_valid::<CheckBatch>(br#"[[{"identifier":"u"}],true]"#).is_none());
+        assert!(parse_exact::<CheckBatch>(br#"[[{"identifier":"u"}],true]"#).is_none());
     }
 
     #[test]

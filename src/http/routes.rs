@@ -175,7 +175,7 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("log", "Log an entry", |it| operations::describe_append(it).request_body::<api::LogEntry>().response_body::<api::LogResponse>()),
         post("/log/batch", LOG, batch::append_batch).with_object_paths(AuditLogger).accept_idempotency_key().allow_tenant_tokens()
             .openapi_doc("logBatch", "Log several entries, in order",
-                |it| operations::describe_append(it).request_body::<api::LogBatch<'_>>().response_body::<api::LogResults>()),
+                |it| operations::describe_append(it).request_body::<api::LogBatch>().response_body::<api::LogResults>()),
         post("/query", READ, entries::query_entries).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()
             .openapi_doc("query", "Read entries, page by page", |it| it.request_body::<api::Query<'_>>().response_body::<api::Page>()),
         post("/count", READ, count::handle_count).with_object_paths(AuditLogger).mark_audit_read().allow_tenant_tokens()

@@ -209,7 +209,9 @@ impl Name {
         if text.is_empty() || text.len() > NAME_BYTES_MAX {
             return Err(format!("expected a string of 1 to {NAME_BYTES_MAX} bytes"));
         }
-        if text.chars().any(char::is_control) {
+        let is_printable_ascii =
+            text.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+        if !is_printable_ascii && text.chars().any(char::is_control) {
             return Err("expected a string without control characters".to_owned());
         }
         Ok(())

@@ -77,7 +77,7 @@ pub struct Reset {
 }
 
 /// The result of a check. A denied check counts nothing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"allowed": true, "remaining": 99, "resetTime": 1_795_442_204_083_u64}))]
 pub struct Decision {
@@ -118,7 +118,7 @@ impl Decision {
 }
 
 /// The results of a batch of checks: independent results or, with `atomic`, one combined decision.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, JsonSchema)]
 #[serde(untagged)]
 pub enum CheckResults {
     /// The checks were decided independently.
@@ -159,7 +159,7 @@ pub struct AppliedLimits {
 }
 
 /// The decision of one limit on a check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct LimitDecision {
     /// Whether the request is allowed.
@@ -183,7 +183,7 @@ pub struct LimitDecision {
 }
 
 /// The decision of one of several limits on a check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NamedLimitDecision {
     /// The limit's name; null if it has none.
@@ -215,7 +215,7 @@ pub struct NamedLimitDecision {
 }
 
 /// The result of one check of a batch.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, JsonSchema)]
 #[serde(untagged)]
 #[schemars(example = json!({"status": 200, "limit": 1, "allowed": true, "remaining": 0, "resetTime": 1_795_442_205_311_u64}))]
 pub enum CheckResult {
@@ -228,6 +228,9 @@ pub enum CheckResult {
         /// The body that `/check` would return.
         #[serde(flatten)]
         decision: Decision,
+        /// For an item that is an atomic batch: the result of each of its checks.
+        #[schemars(skip)]
+        results: Vec<CheckResult>,
         /// Whether this is the result of an earlier request with the same `Idempotency-Key`.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         replayed: bool,
@@ -240,7 +243,7 @@ impl CheckResult {
     /// Creates the result of a check that was executed, with status 200 or 429.
     pub fn from_decision(limit: u64, decision: Decision, replayed: bool) -> Self {
         let status = if decision.limit_decision.allowed { 200 } else { 429 };
-        Self::Decided { status, limit, decision, replayed }
+        Self::Decided { status, limit, decision, results: Vec::new(), replayed }
     }
 
     /// Returns the HTTP status that `/check` would return for this check.
@@ -271,7 +274,7 @@ pub enum CancelResult {
 }
 
 /// The result of several checks that are counted atomically: all or none.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, JsonSchema)]
 #[schemars(example = json!({"allowed": true, "remaining": 3, "resetTime": 1_795_442_204_083_u64, "results": [
     {"status": 200, "limit": 5, "allowed": true, "remaining": 3, "resetTime": 1_795_442_204_083_u64},
     {"status": 200, "limit": 100, "allowed": true, "remaining": 70, "resetTime": 1_795_442_204_083_u64},
@@ -326,7 +329,7 @@ pub struct Reserve {
 }
 
 /// The results of a batch of reservations.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, JsonSchema)]
 pub struct ReserveResults {
     /// One result for each reservation, in order.
     pub results: Vec<ReserveResult>,
@@ -336,7 +339,7 @@ pub struct ReserveResults {
 }
 
 /// The result of one reservation of a batch.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, JsonSchema)]
 #[serde(untagged)]
 pub enum ReserveResult {
     /// The reservation was allowed or denied.

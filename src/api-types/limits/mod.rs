@@ -4,3 +4,4 @@ pub(crate) mod domains;
 pub(crate) mod limiters;
 pub(crate) mod terms;
 pub(crate) mod usage;
+pub(crate) mod write;

@@ -33,13 +33,6 @@ use crate::bounds::{BODY_BYTES_DISCARDED_MAX, BODY_BYTES_FREE, BODY_BYTES_SHORT}
 /// A request's body, of at most `MAX` bytes.
 pub(crate) struct Payload<const MAX: usize = { BODY_BYTES_MAX }>(Bytes);
 
-#[cfg(test)]
-impl Payload {
-    pub(crate) fn from_static(text: &'static str) -> Self {
-        Self(Bytes::from_static(text.as_bytes()))
-    }
-}
-
 impl<const MAX: usize> Payload<MAX> {
     /// Returns the raw bytes of the body.
     pub(crate) fn bytes(&self) -> &[u8] {
@@ -73,24 +66,6 @@ impl<const MAX: usize> Payload<MAX> {
         parse: impl FnMut(&[u8]) -> Result<T>,
     ) -> Result<Vec<Result<T>>> {
         Ok(split_items(&self.0, read)?.into_iter().map(parse).collect())
-    }
-
-    /// Parses a batch in one pass, as a `B` from which `take` returns the items. If anything in it is invalid or unknown, uses
-    /// [`Self::parse_items`] instead. `build` converts each valid item.
-    ///
-    /// # Errors
-    /// Any error of `read`.
-    pub(crate) fn parse_batch<B: DeserializeOwned, I, T>(
-        self,
-        take: impl FnOnce(B) -> api::ParsedItems<I>,
-        read: impl FnOnce(&[u8]) -> Result<Vec<&RawValue>>,
-        parse: impl Fn(&[u8]) -> Result<I>,
-        mut build: impl FnMut(I) -> Result<T>,
-    ) -> Result<Vec<Result<T>>> {
-        match api::parse_if_valid(&self.0) {
-            Some(batch) => Ok(take(batch).into_items().map(build).collect()),
-            None => self.parse_items(read, |item| build(parse(item)?)),
-        }
     }
 
     /// Parses a body of audit entries, which is slow if they contain many fields. A large body first waits for a permit

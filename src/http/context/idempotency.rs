@@ -17,7 +17,6 @@ use tallykeep_primitives::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 use tallykeep_primitives::error::{Code, Error, Result};
 
 use super::api::Api;
-use crate::base::body::Payload;
 use crate::base::budget::Client;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
@@ -31,11 +30,11 @@ const REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 /// The end of a cancellation's path. The rest is the path of its checks, whose key it shares.
 const CANCEL_SUFFIX: &str = "/cancel";
 
-/// The `Idempotency-Key` of a request, if it has one and its route supports it.
+/// What the keys of a request depend on, if its route supports them. Only a batch can have keys without the header.
 pub(crate) struct KeyHeader(Option<Box<KeyedRequest>>);
 
 struct KeyedRequest {
-    key: Key,
+    key: Option<Key>,
     /// The client that owns the request's token. `None` if tokens are disabled, because a retry may come from another
     /// address.
     owner: Option<Client>,
@@ -66,21 +65,20 @@ impl FromRequestParts<Arc<Api>> for KeyHeader {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, Problem> {
-        let Some(value) = parts.headers.get(KEY) else { return Ok(Self(None)) };
         let route = parts.extensions.get().and_then(Target::route);
-        if !route.is_some_and(|route| route.is_idempotent) {
-            return Ok(Self(None));
-        }
-        if parts.headers.get_all(KEY).iter().count() > 1 {
-            return Err(Problem(invalid_key("must appear only once")));
-        }
-        let key = parse_key_header(value.as_bytes())?;
+        let Some(route) = route.filter(|route| route.is_idempotent) else { return Ok(Self(None)) };
+        let mut values = parts.headers.get_all(KEY).iter();
+        let key = match (values.next(), values.next()) {
+            (None, _) if !route.path.contains("/batch") => return Ok(Self(None)),
+            (value, None) => value.map(|value| parse_key_header(value.as_bytes())).transpose()?,
+            _ => return Err(Problem(invalid_key("must appear only once"))),
+        };
         let target = find_keyed_target(parts);
         let ClientBudget { client, .. } = ClientBudget::from_request_parts(parts, api).await?;
         let owner = api.guard.needs_tokens().then_some(client);
         let mut client = client.to_bytes();
         // Audit entries use a separate share, so that a client's flood of checks cannot block its logging.
-        if route.is_some_and(|route| route.class == Some(Class::AuditLogger)) {
+        if route.class == Some(Class::AuditLogger) {
             client = client.map(|byte| !byte);
         }
         Ok(Self(Some(Box::new(KeyedRequest { key, owner, client, target }))))
@@ -105,15 +103,37 @@ fn find_keyed_target(parts: &Parts) -> String {
 impl KeyHeader {
     /// Hashes the key, its scope and the request into the form that the state machine stores. Returns `None` if the
     /// request has no key.
-    pub(crate) fn to_key<'a, const MAX: usize>(
+    pub(crate) fn to_key<'a>(
         &self,
         scope: impl FnOnce() -> Scope<'a>,
-        body: &Payload<MAX>,
+        body: &[u8],
     ) -> Option<IdempotencyKey> {
-        let KeyedRequest { key: Key { name, ttl_s }, owner, client, target } = self.0.as_deref()?;
+        let request = self.0.as_deref()?;
+        Some(request.hash(request.key.as_ref()?, scope(), body))
+    }
+
+    /// Like [`Self::to_key`], as if the request had this `body`, and the header had `text` in quotes.
+    ///
+    /// # Errors
+    /// `invalid_idempotency_key`.
+    pub(crate) fn to_item_key(
+        &self,
+        text: &str,
+        scope: Scope<'_>,
+        body: &[u8],
+    ) -> Result<IdempotencyKey> {
+        let is_printable = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+        let request = self.0.as_deref().filter(|_| is_printable).ok_or_else(malformed_key)?;
+        Ok(request.hash(&build_key(text.to_owned(), Vec::new())?, scope, body))
+    }
+}
+
+impl KeyedRequest {
+    fn hash(&self, Key { name, ttl_s }: &Key, scope: Scope<'_>, body: &[u8]) -> IdempotencyKey {
+        let Self { owner, client, target, .. } = self;
         let mut id = Sha256::new();
         id.update(owner.map(Client::to_bytes).unwrap_or_default());
-        match scope() {
+        match scope {
             Scope::Root(namespace, endpoint) => {
                 id.update([0]);
                 id.update(namespace.0);
@@ -129,13 +149,13 @@ impl KeyHeader {
         let mut fingerprint = Sha256::new();
         hash_part(&mut fingerprint, b"POST");
         hash_part(&mut fingerprint, target.as_bytes());
-        hash_part(&mut fingerprint, body.bytes());
-        Some(IdempotencyKey {
+        hash_part(&mut fingerprint, body);
+        IdempotencyKey {
             id: truncated_digest(id),
             client: *client,
             fingerprint: truncated_digest(fingerprint),
             ttl_ms: ttl_s.map(|ttl_s| ttl_s * 1000),
-        })
+        }
     }
 }
 
@@ -159,13 +179,18 @@ fn truncated_digest(hash: Sha256) -> [u8; 16] {
 /// # Errors
 /// `invalid_idempotency_key`. The message states the limit.
 pub fn parse_key_header(value: &[u8]) -> Result<Key> {
-    let (mut name, mut parameters) = match value.strip_prefix(b"\"") {
+    let (name, parameters) = match value.strip_prefix(b"\"") {
         Some(rest) => parse_quoted(rest).map(|(name, behind)| (name, behind.to_vec()))?,
         None => {
             let end = value.iter().position(|byte| *byte == b';').unwrap_or(value.len());
             (parse_unquoted(&value[..end])?, value[end..].to_vec())
         }
     };
+    build_key(name, parameters)
+}
+
+/// Validates the name of a key. Its `parameters` may be at its end instead.
+fn build_key(mut name: String, mut parameters: Vec<u8>) -> Result<Key> {
     if parameters.is_empty()
         && let Some(start) = name.rfind(";ttl=")
     {
@@ -329,9 +354,9 @@ mod tests {
         let client = [1; 16];
         let key = parse_key_header(key.as_bytes()).unwrap();
         let target = target.to_owned();
-        let sent = KeyedRequest { key, owner: None, client, target };
+        let sent = KeyedRequest { key: Some(key), owner: None, client, target };
         let header = KeyHeader(Some(Box::new(sent)));
-        header.to_key(|| scope, &Payload::from_static(body)).unwrap()
+        header.to_key(|| scope, body.as_bytes()).unwrap()
     }
 
     #[test]
@@ -367,6 +392,6 @@ mod tests {
     #[test]
     fn a_request_without_the_header_has_no_idempotency_key() {
         let scope = || -> Scope<'static> { panic!("the scope must not be computed without a key") };
-        assert_eq!(KeyHeader(None).to_key(scope, &Payload::from_static("{}")), None);
+        assert_eq!(KeyHeader(None).to_key(scope, b"{}"), None);
     }
 }

@@ -1,6 +1,7 @@
 //! The context of a handler: the node ([`api::Api`]), and the objects and the idempotency key of a request.
 
 pub(crate) mod api;
+pub(crate) mod batch;
 pub mod calls;
 pub(crate) mod endpoints;
 pub(crate) mod idempotency;

@@ -79,7 +79,7 @@ impl FromRequest<Arc<Api>> for WriteRequest {
         let scope = ObjectScope::from_request_parts(&mut parts, api).await?;
         let header = KeyHeader::from_request_parts(&mut parts, api).await?;
         let body: Payload = Payload::from_request(Request::from_parts(parts, body), api).await?;
-        let key = header.to_key(|| scope.key_scope(), &body);
+        let key = header.to_key(|| scope.key_scope(), body.bytes());
         Ok(Self { scope, key, body })
     }
 }

@@ -3,126 +3,159 @@
 //! Each item is parsed like the body of a single request. Its result has the same position, and the status and fields
 //! of a single response. All valid items form one command: they are applied together and in order, or not at all. So a
 //! 503, or a 507 for low disk space, applies to the whole batch. Exceeding a quota is a 507 for one item only. With an
-//! `Idempotency-Key`, each item is applied once per key and position.
+//! `Idempotency-Key`, each item is applied once per key and position. With `idempotencyKeys`, each is a command of its own.
 //!
 //! With `atomic`, either all checks are counted or none. The batches of reservations are in [`reserve`].
 
-use std::cell::Cell;
+use std::iter;
 
 use axum::extract::State;
 use axum::response::IntoResponse;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use tallykeep_api_types::{
-    self as api, AppliedLimits, ChargeBatch, CheckBatch, CheckResult, CheckResults, Items,
-    LogResult, LogResults, Results, SuccessResponse, parse_strict,
+    self as api, AtomicItem, ChargeBatch, CheckBatch, CheckItem, CheckResult, CheckResults, Items,
+    JsonObject, LogResult, LogResults, ParsedItems, Results, SuccessResponse, parse_strict,
 };
 use tallykeep_machine::{
-    Check, CheckAll, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome, Rejection,
+    CheckAll, IdempotencyKey, NewEntry, Operation, OperationResult, Outcome, Rejection,
 };
+use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
-use tallykeep_primitives::codec;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_propose::Proposed;
 
 use super::audit::entries;
 use super::limits::{check, fallback, rejections, reserve};
 use crate::base::body::{Payload, too_large};
-use crate::base::error::{self, HttpResult, Problem};
+use crate::base::error::{self, HttpResult};
 use crate::base::json;
 use crate::base::parameters::LogBatchParameters;
-use crate::base::response::json_response;
+use crate::base::response::{json_response, raw_json_response};
 use crate::bounds::EVENTS_BYTES_MAX;
 use crate::context::api::{Api, ApiState, ClientApi};
+use crate::context::batch::{Batch, BatchItem, BatchKeys, BatchRequest, derive_keys, wrap_item};
 use crate::context::idempotency::KeyHeader;
-use crate::context::scope::{ObjectScope, WriteRequest};
-use crate::middleware::tail;
+use crate::context::scope::ObjectScope;
+use crate::middleware::tail::{self, Subject};
 
-/// The checks in the body of `/check/batch`.
-pub(super) enum BatchChecks {
-    Each(Vec<Result<Check>>),
-    Atomic(CheckAll),
+impl BatchItem for CheckItem {
+    const LIST: &str = "checks";
+    type Body<'de, I: Deserialize<'de>> = CheckBatch<I>;
+
+    fn parse_all(body: &[u8]) -> Option<CheckBatch<ParsedItems<Self>>> {
+        api::parse_exact(body)
+    }
+
+    fn parse_one(text: &[u8]) -> Result<Self> {
+        #[derive(Deserialize)]
+        struct Nested {
+            #[serde(rename = "checks")]
+            _checks: IgnoredAny,
+        }
+        match check::parse_check(text) {
+            Err(_) if api::parse_object::<Nested>(text).is_ok() => {}
+            check => return check.map(Self::One),
+        }
+        let AtomicItem::<Items<'_, ()>> { checks, atomic: true } = parse_strict(text)? else {
+            return Err(Error::invalid_field("atomic: must be true in an item that has checks"));
+        };
+        let checks = checks.0.iter().map(|text| check::parse_check(text.get().as_bytes()));
+        reserve::collect_checks(checks).map(Self::Atomic)
+    }
+
+    fn is_request(&self) -> bool {
+        matches!(self, Self::Atomic(_))
+    }
 }
 
-pub(super) fn parse_checks(scope: &ObjectScope, body: Payload) -> Result<BatchChecks> {
-    let is_atomic = Cell::new(false);
-    let items = body.parse_batch(
-        |CheckBatch { checks, atomic }| {
-            is_atomic.set(atomic);
-            checks
-        },
-        |text| {
-            let CheckBatch::<Items<'_, api::Check>> { checks, atomic } = parse_strict(text)?;
-            is_atomic.set(atomic);
-            Ok(checks.0)
-        },
-        check::parse_check,
-        |mut check| {
-            check.strict |= is_atomic.get();
-            check::build_check(scope, check)
-        },
-    )?;
-    if !is_atomic.get() {
-        return Ok(BatchChecks::Each(items));
+impl BatchItem for api::Charge {
+    const LIST: &str = "charges";
+    type Body<'de, I: Deserialize<'de>> = ChargeBatch<I>;
+}
+
+/// Parses the body of `/check/batch`. An atomic batch results in one item, which is valid.
+pub(super) fn parse_checks(request: BatchRequest) -> Result<(ObjectScope, Batch<Operation>)> {
+    let (scope, mut batch) = request.parse(|scope, item, is_atomic| match item {
+        CheckItem::One(mut check) => {
+            check.strict |= is_atomic;
+            check::build_check(scope, check).map(Operation::Check)
+        }
+        CheckItem::Atomic(checks) => {
+            let checks = reserve::build_checks(scope, checks)?;
+            Ok(Operation::CheckAll(CheckAll { checks, reserve: None }))
+        }
+    })?;
+    if batch.is_atomic {
+        let checks = reserve::collect_checks(batch.items.drain(..).map(|item| match item? {
+            Operation::Check(check) => Ok(check),
+            _ => Err(Error::invalid_field("an atomic batch cannot contain another")),
+        }))?;
+        batch.items.push(Ok(Operation::CheckAll(CheckAll { checks, reserve: None })));
     }
-    let checks = reserve::collect_checks(items.into_iter())?;
-    Ok(BatchChecks::Atomic(CheckAll { checks, reserve: None }))
+    Ok((scope, batch))
 }
 
 /// `POST /check/batch`: decides several checks, independently or atomically.
-pub(crate) async fn check_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
-    let WriteRequest { scope, key, body } = request;
-    let items = match parse_checks(&scope, body)? {
-        BatchChecks::Each(items) => items,
-        BatchChecks::Atomic(all) => {
-            return Ok(reserve::check_atomically(&api, key, all, false).await);
-        }
+pub(crate) async fn check_batch(State(api): ApiState, request: BatchRequest) -> HttpResult {
+    let (_, Batch { mut items, keys, is_atomic }) = parse_checks(request)?;
+    if is_atomic
+        && let BatchKeys::Shared(key) = keys
+        && let Some(Ok(Operation::CheckAll(all))) = items.pop()
+    {
+        return Ok(reserve::check_atomically(&api, key, all, false).await);
+    }
+    let mut subjects = api.tail.capture_subjects(items.iter().flat_map(|item| {
+        let checks = item.iter().flat_map(Operation::checks).map(Some);
+        checks.chain(item.is_err().then_some(None))
+    }));
+    let respond = async {
+        let checks = items.iter().flatten().flat_map(Operation::checks);
+        let policies = fallback::read_policy_limits(&api, checks.collect()).await?;
+        let results = decide_each(&api, keys, items, &mut subjects).await?;
+        HttpResult::Ok(raw_json_response(CheckResults::Each { results, policies }.to_json()))
     };
-    let mut subjects = api.tail.capture_subjects(items.iter().map(|item| item.as_ref().ok()));
-    let response = check_each(&api, key, items).await.map(|(results, policies)| {
-        for (subject, result) in subjects.iter_mut().zip(&results) {
-            subject.status = Some(result.status());
-            if let CheckResult::Decided { decision, .. } = result {
-                subject.would_deny = decision.would_deny;
-                subject.reason = decision.limit_decision.reason;
-            }
-        }
-        json_response(&CheckResults::Each { results, policies })
-    });
-    Ok(tail::attach_subjects(subjects, response.into_response()))
+    let response = respond.await.into_response();
+    Ok(tail::attach_subjects(subjects, response))
 }
 
-/// Decides each check independently. Also returns the policy limits for the checks that specify no limits.
-async fn check_each(
-    api: &Api,
-    key: Option<IdempotencyKey>,
-    items: Vec<Result<Check>>,
-) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
-    let policies = fallback::read_policy_limits(api, items.iter().flatten().collect()).await?;
-    let items = items.into_iter().map(|item| item.map(Operation::Check));
-    Ok((decide_each(api, key, items.collect()).await?, policies))
-}
-
-/// Executes checks or charges, and returns their results.
+/// Executes checks or charges, and returns their results. Records them in `subjects`, which has one for each check and each
+/// invalid item, or none.
 async fn decide_each(
     api: &Api,
-    key: Option<IdempotencyKey>,
+    keys: BatchKeys,
     items: Vec<Result<Operation>>,
+    mut subjects: &mut [Subject],
 ) -> Result<Vec<CheckResult>> {
     let explain = |operation: &Operation, why| rejections::explain_check(api, operation, 0, why);
-    execute_and_describe(api, key, items, |item| to_batch_result(item, explain)).await
+    execute_and_describe(api, keys, items, |item| {
+        let count = item.as_ref().map_or(1, |(_, operation)| operation.checks().len());
+        let own = subjects.split_off_mut(..count).unwrap_or_default();
+        let result = match item {
+            Ok((executed, operation @ Operation::CheckAll(_))) => {
+                reserve::to_atomic_result(api, own, operation, executed)
+            }
+            item => {
+                if let Ok((OperationResult { outcome: Outcome::Checked(decision), .. }, _)) = &item
+                {
+                    tail::record_decisions(own, std::slice::from_ref(decision));
+                }
+                to_batch_result(item, explain)
+            }
+        };
+        own.iter_mut().for_each(|subject| subject.status = Some(result.status()));
+        result
+    })
+    .await
 }
 
 /// `POST /charge/batch`: counts several charges.
-pub(crate) async fn charge_batch(State(api): ApiState, request: WriteRequest) -> HttpResult {
-    let WriteRequest { scope, key, body } = request;
-    let items = body.parse_batch(
-        |batch: ChargeBatch| batch.charges,
-        |text| Ok(parse_strict::<ChargeBatch<Items<'_, api::Charge>>>(text)?.charges.0),
-        |item| parse_strict(item),
-        |charge| check::build_charge(&scope, charge).map(Operation::Charge),
-    )?;
-    let results = decide_each(&api, key, items).await?;
-    Ok(json_response(&Results { results }))
+pub(crate) async fn charge_batch(State(api): ApiState, request: BatchRequest) -> HttpResult {
+    let (_, Batch { items, keys, .. }) = request
+        .parse(|scope, charge, _| check::build_charge(scope, charge).map(Operation::Charge))?;
+    let results = decide_each(&api, keys, items, &mut []).await?;
+    Ok(raw_json_response(Results { results }.to_json()))
 }
 
 /// `POST /log/batch`: appends several entries to the shard that `/log` would use.
@@ -139,35 +172,45 @@ pub(crate) async fn append_batch(
     body: Payload<EVENTS_BYTES_MAX>,
 ) -> HttpResult {
     api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
-    let key = header.to_key(|| scope.key_scope(), &body);
+    let key = header.to_key(|| scope.key_scope(), body.bytes());
     let mapping = json::Mapping::for_batch(rules)?;
     let shard = scope.shard();
     let tenants = scope.tenant_rule();
     let parse = |body: &[u8]| {
-        let json::Entries { items, is_batch } = mapping.split_events(body)?;
+        let json::Entries { items, keys, is_batch } = mapping.split_events(body)?;
         // A client can split a batch, and truncate an entry, but cannot truncate an event before it is mapped.
         let is_single_event = mapping.has_rules() && items.len() == 1;
         if is_batch && !is_single_event && body.len() > BODY_BYTES_MAX {
             return Err(too_large(BODY_BYTES_MAX));
         }
-        let log = |item: &[u8]| {
+        let log = |item: &Source<'_>| {
             let entry = mapping.map_item(item, tenants, scope.restrictions.token_id());
             let entry = entry.map(|entry| entry.into_command(shard.clone()));
             // A mapping can expand a short event into a long entry.
-            let bytes = entry.as_ref().map_or(0, codec::encoded_len);
-            api.request_memory.grow(bytes.saturating_sub(item.len()))?;
+            let bytes = entry.as_ref().map_or(0, |entry| {
+                entry.fields.len()
+                    + entry.indexed.iter().flatten().map(|it| it.len()).sum::<usize>()
+            });
+            api.request_memory.grow(bytes.saturating_sub(item.bytes().len()))?;
             Ok(entry)
         };
-        Ok((items.into_iter().map(log).collect::<Result<Vec<_>>>()?, is_batch))
+        let mut entries = items.iter().map(log).collect::<Result<Vec<_>>>()?;
+        let bodies = items.iter().map(|item| wrap_item("entries", item.bytes()));
+        let keys = match keys {
+            Some(names) => derive_keys(&header, &scope, &names, bodies, &mut entries)?,
+            None => BatchKeys::Shared(key),
+        };
+        Ok((entries, keys, is_batch))
     };
-    let (items, is_batch) = body.parse_entries(api.client, &api.work.long_bodies, parse).await?;
+    let (items, keys, is_batch) =
+        body.parse_entries(api.client, &api.work.long_bodies, parse).await?;
     if !is_batch {
         require_all_ok(&items)?;
         append_in_chunks(&api, key, items.into_iter().flatten()).await?;
         return Ok(json_response(&LogResults::All(SuccessResponse { success: true })));
     }
     let items = items.into_iter().map(|item| item.map(Operation::Log)).collect();
-    let results = execute_batch(&api, key, items).await?.into_iter().map(|result| {
+    let results = execute_batch(&api, keys, items).await?.into_iter().map(|result| {
         let failed = |error| LogResult::Failed(error::to_item_problem(&error));
         to_log_result(result).unwrap_or_else(failed)
     });
@@ -200,7 +243,7 @@ async fn append_in_chunks(
             break;
         }
         let key = key.map(|key| key.derive_for_part(number));
-        let results = execute_batch(api, key, part).await;
+        let results = execute_batch(api, BatchKeys::Shared(key), part).await;
         let done = results.and_then(|results| {
             let results: Vec<_> = results.into_iter().map(to_log_result).collect();
             logged_count += results.iter().flatten().count();
@@ -239,19 +282,19 @@ fn require_all_ok<T>(items: &[Result<T>]) -> Result<()> {
     Err(Error { message, ..first.clone() })
 }
 
-/// Executes the valid items as one command. Returns the result of each item, in order.
+/// Executes the valid items. Returns the result of each item, in order.
 pub(super) async fn execute_batch(
     api: &Api,
-    key: Option<IdempotencyKey>,
+    keys: BatchKeys,
     items: Vec<Result<Operation>>,
 ) -> Result<Vec<Result<OperationResult>>> {
-    execute_and_describe(api, key, items, |item| item.map(|(result, _)| result)).await
+    execute_and_describe(api, keys, items, |item| item.map(|(result, _)| result)).await
 }
 
 /// Like [`execute_batch`], but maps each item's result and operation through `describe`.
 pub(super) async fn execute_and_describe<T>(
     api: &Api,
-    key: Option<IdempotencyKey>,
+    keys: BatchKeys,
     items: Vec<Result<Operation>>,
     describe: impl FnMut(Result<(OperationResult, &Operation)>) -> T,
 ) -> Result<Vec<T>> {
@@ -259,14 +302,15 @@ pub(super) async fn execute_and_describe<T>(
     let items: Vec<Result<()>> =
         items.into_iter().map(|item| item.map(|operation| operations.push(operation))).collect();
     let count = operations.len();
-    let (results, proposed) = match count {
-        0 => (Vec::new(), None),
-        _ => match api.proposer.execute_all(key, operations).await? {
+    let (results, proposed) = match keys {
+        _ if count == 0 => (Vec::new(), Vec::new()),
+        BatchKeys::Shared(key) => match api.proposer.execute_all(key, operations).await? {
             (Outcome::Several(results), proposed) if results.len() == count => {
-                (results, Some(proposed))
+                (results, vec![proposed])
             }
             (other, _) => return Err(error::from_outcome(&other)),
         },
+        BatchKeys::Each(keys) => api.proposer.execute_each(iter::zip(keys, operations)).await?,
     };
     let mut results = results.into_iter().zip(proposed.iter().flat_map(Proposed::operations));
     let next_result =
@@ -349,10 +393,8 @@ mod tests {
             (Err(Error::invalid_field("why")), problem(400, "Bad Request", "invalid_field", "why")),
         ] {
             let item = result.map(|result| (result, ()));
-            assert_eq!(
-                json!(to_batch_result(item, |(), why| error::from_rejection(why))),
-                expected
-            );
+            let json = to_batch_result(item, |(), why| error::from_rejection(why)).to_json();
+            assert_eq!(serde_json::from_slice::<serde_json::Value>(&json).unwrap(), expected);
         }
         let entry = executed(Outcome::Logged { id: [0x11; 16] }, false);
         assert_eq!(

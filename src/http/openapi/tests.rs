@@ -188,8 +188,10 @@ async fn openapi_examples_are_accepted_by_the_request_parsers() {
             "query" => readers::parse_query_body(body).err(),
             "count" => readers::parse_count_body(body).err(),
             "feed" => readers::parse_feed_body(body).err(),
-            "checkBatch" | "cancelCheckBatch" => parse_strict::<CheckBatch>(body).err(),
-            "logBatch" => parse_strict::<LogBatch<'_>>(body).err(),
+            "checkBatch" | "cancelCheckBatch" => {
+                parse_strict::<CheckBatch<api::ParsedItems<Check>>>(body).err()
+            }
+            "logBatch" => parse_strict::<LogBatch<api::Items<'_, ()>>>(body).err(),
             "import" => parse_strict::<ImportBatch<'_>>(body).err(),
             "charge" => parse_strict::<api::Charge>(body).err(),
             "chargeBatch" => parse_strict::<api::ChargeBatch>(body).err(),

@@ -8,6 +8,7 @@ use crate::base::body::Payload;
 use crate::base::parameters::Parameters;
 use crate::base::stream::DetectsTruncation;
 use crate::context::api::{ApiState, ClientApi};
+use crate::context::batch::BatchRequest;
 use crate::context::idempotency::KeyHeader;
 use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::handlers::audit::proof::TargetLog;
@@ -38,6 +39,7 @@ impl<T: Parameters> Extractor for T {
 
 impl<const MAX: usize> Extractor for Payload<MAX> {}
 impl Extractor for ApiState {}
+impl Extractor for BatchRequest {}
 impl Extractor for Call {}
 impl Extractor for ClientApi {}
 impl Extractor for DetectsTruncation {}

@@ -112,10 +112,11 @@ impl Router {
     /// Returns the target of a request, including the binding that its query string selects.
     pub(crate) fn target<B>(&'static self, request: &Request<B>) -> Target {
         let mut target = self.find(request.method(), request.uri().path());
-        if target.object.is_none()
+        if let Some(query) = request.uri().query()
+            && target.object.is_none()
             && target.any_route_for_path().and_then(Route::object_class).is_some()
         {
-            let pairs = request.uri().query().unwrap_or_default().split('&');
+            let pairs = query.split('&');
             let pairs = pairs.filter(|pair| is_binding_param(pair)).collect::<Vec<_>>().join("&");
             target.chosen = parse_query(&pairs).map(|Chosen { binding }| binding).transpose();
         }

@@ -1,5 +1,6 @@
 //! One audit entry, as it is stored.
 
+use std::borrow::Cow;
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -41,7 +42,8 @@ impl<'a> EntryRecord<'a> {
     /// Returns the entry's leaf in the shard's Merkle tree.
     pub fn leaf(&self) -> Vec<u8> {
         let payload = tallykeep_tlog::payload_hash(&self.salt, self.body);
-        let id = String::from_utf8_lossy(entry_id(self.body));
+        let id = entry_id(self.body);
+        let id = str::from_utf8(id).map_or_else(|_| String::from_utf8_lossy(id), Cow::Borrowed);
         tallykeep_tlog::format_leaf(&id, self.at_ms, &payload, self.imported_ms).into()
     }
 

@@ -1,19 +1,22 @@
 //! JSON as a client sent it.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::ops::Range;
+use std::{fmt, iter};
 
-use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::Key;
+use super::writer::list_children;
 
 /// JSON whose strings may contain bytes that are not UTF-8.
 pub struct Source<'a> {
     bytes: &'a [u8],
     /// A copy of `bytes` with `?` in place of each invalid byte, so that offsets are identical in both.
     text: Cow<'a, str>,
+    /// Whether `text` is known to be one JSON value.
+    is_validated: bool,
 }
 
 /// The byte ranges of a field's name and value.
@@ -26,7 +29,29 @@ impl<'a> Source<'a> {
             Ok(text) => Cow::Borrowed(text),
             Err(_) => Cow::Owned(replace_invalid_utf8(bytes)),
         };
-        Self { bytes, text }
+        Self { bytes, text, is_validated: false }
+    }
+
+    /// Returns `value` as a source that is not validated again. It must be a slice of [`Source::text`] that a parser has
+    /// accepted as one JSON value.
+    pub fn slice_value(&self, value: &str) -> Self {
+        let range = self.range_of(value);
+        let bytes = &self.bytes[range.clone()];
+        match self.text {
+            Cow::Borrowed(text) => Self { bytes, text: text[range].into(), is_validated: true },
+            Cow::Owned(_) => Self { is_validated: true, ..Self::new(bytes) },
+        }
+    }
+
+    /// Returns the items of the first array in this JSON, which a parser must have accepted.
+    pub fn split_first_array(&self) -> Vec<Self> {
+        let items = self.text.find('[').into_iter().flat_map(|at| list_children(&self.text, at));
+        items.map(|item| self.slice_value(&self.text[item])).collect()
+    }
+
+    /// Returns the original bytes.
+    pub fn bytes(&self) -> &'a [u8] {
+        self.bytes
     }
 
     /// Returns the JSON as valid UTF-8, for parsers.
@@ -44,9 +69,15 @@ impl<'a> Source<'a> {
     /// # Errors
     /// If this is not a JSON object.
     pub(super) fn field_ranges(&self) -> serde_json::Result<Vec<FieldRanges>> {
-        let Object(members) = serde_json::from_str(&self.text)?;
-        let range = |value: &RawValue| self.range_of(value.get());
-        Ok(members.into_iter().map(|(name, value)| (range(name), range(value))).collect())
+        let object = self.text.trim_start_matches([' ', '\t', '\n', '\r']);
+        let is_valid = || self.is_validated || serde_json::from_str::<IgnoredAny>(object).is_ok();
+        if !(object.starts_with('{') && is_valid()) {
+            serde_json::from_str::<Object>(&self.text)?;
+        }
+        let mut children = list_children(&self.text, self.range_of(object).start);
+        let mut fields = Vec::with_capacity(8);
+        fields.extend(iter::from_fn(|| children.next().zip(children.next())));
+        Ok(fields)
     }
 
     /// Returns the raw JSON of each field's name and value, in order.
@@ -109,29 +140,24 @@ fn replace_invalid_utf8(bytes: &[u8]) -> String {
     text
 }
 
-/// The fields of an object, as raw JSON.
-struct Object<'a>(Vec<(&'a RawValue, &'a RawValue)>);
+/// Any JSON object. Its errors are more precise than those of [`IgnoredAny`].
+struct Object;
 
-impl<'de> Deserialize<'de> for Object<'de> {
+impl<'de> Deserialize<'de> for Object {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(ObjectVisitor)
+        deserializer.deserialize_map(Self)
     }
 }
 
-struct ObjectVisitor;
-
-impl<'de> Visitor<'de> for ObjectVisitor {
-    type Value = Object<'de>;
+impl<'de> Visitor<'de> for Object {
+    type Value = Self;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("a JSON object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut members = Vec::with_capacity(8);
-        while let Some(member) = map.next_entry()? {
-            members.push(member);
-        }
-        Ok(Object(members))
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self, A::Error> {
+        while map.next_entry::<&RawValue, IgnoredAny>()?.is_some() {}
+        Ok(self)
     }
 }

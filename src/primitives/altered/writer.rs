@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::iter;
 use std::ops::Range;
 
 use memchr::{memchr_iter, memchr2};
@@ -29,16 +30,16 @@ pub(super) struct Writer<'a> {
 pub(super) struct Key<'a> {
     /// The decoded name.
     pub text: Cow<'a, str>,
-    /// The name's original JSON string literal, if it can be written unchanged.
+    /// The name's JSON string literal without its quotes, if it can be written unchanged.
     lexeme: Option<Cow<'a, str>>,
     is_latin1: bool,
     is_escaped: bool,
 }
 
 impl<'a> Key<'a> {
-    /// Creates a key with a name that the server chooses.
+    /// Creates a key with a name that the server chooses, which needs no escapes.
     pub fn new(text: &'static str) -> Self {
-        Self { text: text.into(), lexeme: None, is_latin1: false, is_escaped: false }
+        Self { text: text.into(), lexeme: Some(text.into()), is_latin1: false, is_escaped: false }
     }
 
     /// Parses the field name at `range`.
@@ -50,7 +51,7 @@ impl<'a> Key<'a> {
         } else {
             (strip_quotes(lexeme.clone()), false)
         };
-        let lexeme = if is_latin1 || is_escaped { None } else { Some(lexeme) };
+        let lexeme = if is_latin1 || is_escaped { None } else { Some(strip_quotes(lexeme)) };
         Self { text, lexeme, is_latin1, is_escaped }
     }
 }
@@ -100,7 +101,11 @@ impl<'a> Writer<'a> {
         let name = names.insert_unique(key.text.clone());
         let is_renamed = name != key.text;
         match key.lexeme {
-            Some(lexeme) if !is_renamed => self.out.extend_from_slice(lexeme.as_bytes()),
+            Some(lexeme) if !is_renamed => {
+                self.out.push(b'"');
+                self.out.extend_from_slice(lexeme.as_bytes());
+                self.out.push(b'"');
+            }
             _ => serde_json::to_writer(&mut self.out, &name).expect("writing to a Vec cannot fail"),
         }
         self.out.push(b':');
@@ -139,8 +144,7 @@ impl<'a> Writer<'a> {
             b'{' => self.write_object(at, pointer),
             b'[' => self.write_array(at, pointer),
             _ => {
-                let end = text[at..].find([',', ']', '}', ' ', '\t', '\n', '\r']);
-                let end = end.map_or(text.len(), |length| at + length);
+                let end = find_literal_end(text, at);
                 self.out.extend_from_slice(&text.as_bytes()[at..end]);
                 end
             }
@@ -219,6 +223,28 @@ pub(super) fn compact(json: &str) -> String {
         at = skip_space(json, end);
     }
     compact
+}
+
+/// Returns the ranges of the items in the array that starts at `at` in valid JSON or, for an object, of its names and values.
+pub(super) fn list_children(json: &str, mut at: usize) -> impl Iterator<Item = Range<usize>> {
+    iter::from_fn(move || {
+        let is_end = |at: usize| matches!(json.as_bytes()[at], b']' | b'}');
+        let start = if is_end(at) { at } else { skip_space(json, at + 1) };
+        let end = match json.as_bytes()[start] {
+            b']' | b'}' => return None,
+            b'"' => find_string_end(json, start),
+            b'{' | b'[' => find_value_end(json, start),
+            _ => find_literal_end(json, start),
+        };
+        at = skip_space(json, end);
+        Some(start..end)
+    })
+}
+
+/// Returns the offset after the number, boolean or null that starts at `at`.
+fn find_literal_end(json: &str, at: usize) -> usize {
+    let is_end = |byte: &u8| matches!(byte, b',' | b']' | b'}' | b' ' | b'\t' | b'\n' | b'\r');
+    at + json.as_bytes()[at..].iter().take_while(|byte| !is_end(byte)).count()
 }
 
 /// Returns the offset after the white space that starts at `at`.

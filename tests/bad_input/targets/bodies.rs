@@ -219,10 +219,19 @@ fn omit_nulls(value: Value) -> Value {
 /// field name.
 pub fn batch(body: &[u8]) -> Verdict {
     // Whatever one pass accepts must also be the result of parsing each item by itself.
-    if let Some(CheckBatch { checks, atomic }) = api::parse_if_valid::<CheckBatch>(body) {
+    if let Some(CheckBatch { checks, atomic, .. }) = api::parse_exact::<CheckBatch>(body) {
         let split: CheckBatch<api::Items<'_, Check>> = parse_strict(body).expect("a valid batch");
-        let alone = split.checks.0.iter().map(|item| parse_strict(item.get().as_bytes()).ok());
-        assert!(atomic == split.atomic && checks.into_items().map(Some::<Check>).eq(alone));
+        assert_eq!(atomic, split.atomic);
+        for (item, text) in checks.into_items().zip(&split.checks.0) {
+            let text = text.get().as_bytes();
+            match item {
+                api::CheckItem::One(check) => assert_eq!(api::parse_object(text), Ok(check)),
+                api::CheckItem::Atomic(checks) => {
+                    let alone: api::AtomicItem<Vec<Check>> = api::parse_object(text).unwrap();
+                    assert!(alone.atomic && alone.checks == checks);
+                }
+            }
+        }
     }
     let batch = match with_memory_limit(body, TEXT, || {
         parse_strict::<CheckBatch<api::Items<'_, Check>>>(body)

@@ -191,6 +191,113 @@ async fn retried_batch_replays_only_its_successful_items(api: &Api) {
     assert_eq!(count_entries(api, 1, "batch").await, 2);
 }
 
+/// Sends a batch whose items have their own keys, and returns its results.
+async fn post_keyed_items(
+    api: &Api,
+    (path, list): (&str, &str),
+    items: &[(&str, &str)],
+) -> Vec<Value> {
+    let (keys, items): (Vec<_>, Vec<_>) = items.iter().copied().unzip();
+    let body = format!(r#"{{"{list}":[{}],"idempotencyKeys":{}}}"#, items.join(","), json!(keys));
+    let response = api.post_with_key(2, path, "ignored", body).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    response.json()["results"].as_array().expect("results").clone()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_means_the_same_whether_its_item_is_sent_alone_or_with_others() {
+    let cluster = TestCluster::start().await;
+    let api = cluster.api();
+    let check = check_body("keyed", 100, HOUR_MS);
+    let atomic =
+        format!(r#"{{"checks":[{check},{}],"atomic":true}}"#, check_body("team", 100, HOUR_MS));
+    for (number, (route, item)) in [
+        (("/check/batch?binding=RATE_LIMITER", "checks"), &check),
+        (("/check/batch", "checks"), &atomic),
+        (("/charge/batch", "charges"), &check),
+        (("/reserve/batch", "reservations"), &check),
+        (("/log/batch", "entries"), &entry("keyed")),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let alone =
+            if *item == atomic { atomic.clone() } else { format!(r#"{{"{}":[{item}]}}"#, route.1) };
+        let [first, second] = ["first \"", "second"].map(|name| format!("{name}{number}"));
+        let quoted = json!(first).to_string();
+        assert_eq!(api.post_with_key(1, route.0, &quoted, alone.clone()).await.status, 200);
+
+        let other = item.replace("keyed", "other");
+        let brief = format!("{second};ttl=60");
+        let items = [
+            (&*first, &**item),
+            ("x", "{}"),
+            (&brief, item),
+            ("é", item),
+            (&first, &other),
+            (&second, item),
+        ];
+        let results = post_keyed_items(api, route, &items).await;
+        let statuses = Vec::from_iter(results.iter().map(|result| &result["status"]));
+        assert_eq!(statuses, [200, 400, 200, 400, 422, 200], "{route:?}: {results:?}");
+        let replays = Vec::from_iter(results.iter().map(|result| result["replayed"] == true));
+        assert_eq!(replays, [true, false, false, false, false, true], "{route:?}");
+
+        let retry = api.post_with_key(3, route.0, &second, alone).await;
+        let is_replayed = retry.header("idempotency-replayed") == "true";
+        assert!(is_replayed || retry.json()["results"][0]["replayed"] == true, "{}", retry.text());
+    }
+    api.check(1, "keyed", 100, HOUR_MS).await.assert_allowed(100, 91);
+    assert_eq!(count_entries(api, 1, "keyed").await, 2);
+
+    let short = format!(r#"{{"checks":[{check},{check}],"idempotencyKeys":["a"]}}"#);
+    api.post(1, "/check/batch", short).await.problem(400, "invalid_field");
+    cluster.assert_equal_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_atomic_item_of_a_batch_counts_all_of_its_checks_or_none() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let api = cluster.api();
+    // An invalid item makes the node parse the other items one by one.
+    for (team, last) in [("one", check_body("single", 5, HOUR_MS)), ("two", "7".to_owned())] {
+        let user = check_body(&format!("{team}-user"), 5, HOUR_MS);
+        let atomic =
+            format!(r#"{{"atomic":true,"checks":[{user},{}]}}"#, check_body(team, 1, HOUR_MS));
+        let body = format!(r#"{{"checks":[{atomic},{atomic},{user},{last}]}}"#);
+        let response = api.post(1, "/check/batch", body).await.json();
+        let [allowed, denied, alone, _] = &response["results"].as_array().unwrap()[..] else {
+            panic!("{response}");
+        };
+        assert_eq!((&allowed["status"], &allowed["limit"]), (&json!(200), &json!(1)));
+        assert_eq!(allowed["results"][0]["remaining"], 4);
+        assert_eq!(
+            (&denied["status"], &denied["results"][1]["status"]),
+            (&json!(429), &json!(429))
+        );
+        assert_eq!(alone["remaining"], 3);
+    }
+
+    let check = check_body("never", 5, HOUR_MS);
+    for (item, part) in [
+        (format!(r#"{{"checks":[{check}]}}"#), "atomic"),
+        (format!(r#"{{"checks":[{check}],"atomic":false}}"#), "atomic"),
+        (
+            format!(
+                r#"{{"checks":[{check},{{"identifier":"u","type":"t","cots":1}}],"atomic":true}}"#
+            ),
+            "checks[1]",
+        ),
+        (format!(r#"{{"checks":[{}],"atomic":true}}"#, vec![&*check; 17].join(",")), "1 to 16"),
+    ] {
+        let response =
+            api.post(1, "/check/batch", format!(r#"{{"checks":[{item}]}}"#)).await.json();
+        assert_eq!(response["results"][0]["status"], 400, "{item}");
+        assert!(response["results"][0]["detail"].as_str().unwrap().contains(part), "{response}");
+    }
+    api.check(1, "never", 5, HOUR_MS).await.assert_allowed(5, 4);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idempotency_keys_expire_and_a_batch_that_exceeds_the_key_capacity_is_rejected() {
     let setup = Setup::with("idempotency = { retention = \"1s\", responses_max = 3 }");
@@ -204,9 +311,11 @@ async fn idempotency_keys_expire_and_a_batch_that_exceeds_the_key_capacity_is_re
     })
     .await;
 
-    let four = format!(r#"{{"entries":[{}]}}"#, vec![entry("room"); 4].join(","));
+    // A client may use two of the three places, and ten responses of a brief key share one.
+    let batch = |count| format!(r#"{{"entries":[{}]}}"#, vec![entry("room"); count].join(","));
+    assert_eq!(api.post_with_key(1, "/log/batch", "ten", batch(10)).await.status, 200);
     let detail = api
-        .post_with_key(1, "/log/batch", "four", four)
+        .post_with_key(1, "/log/batch", "more", batch(21))
         .await
         .problem(507, "idempotency_keys_full");
     assert!(detail.contains("responses_max"), "{detail}");

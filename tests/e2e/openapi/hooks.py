@@ -84,6 +84,7 @@ BEYOND_SCHEMAS_TEXTS = (
     "unknown time zone",
     "not allowed with identifier",
     "or `checks`",
+    "idempotencyKeys: ",
     "expected a time in the future",
     "the policy has no limit",
     "both set and removed",

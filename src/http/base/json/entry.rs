@@ -64,19 +64,18 @@ impl TenantRule<'_> {
 /// `malformed_json` if the body is not a JSON object; `invalid_field` if `type` or `action` is not a string, or is
 /// empty. Values that an attacker may control never cause an error: see [`tallykeep_primitives::altered`].
 pub fn parse_log_body(body: &[u8]) -> Result<LogEntry> {
-    parse_entry(body, TenantRule::Any, None)
+    parse_entry(&Source::new(body), TenantRule::Any, None)
 }
 
 /// Parses an entry like [`parse_log_body`], and validates its tenant against `tenants`. `token_id` is recorded as
 /// its writer.
 pub(super) fn parse_entry(
-    body: &[u8],
+    source: &Source<'_>,
     tenants: TenantRule<'_>,
     token_id: Option<&str>,
 ) -> Result<LogEntry> {
-    let source = Source::new(body);
     let own = if let TenantRule::Only(own) = tenants { Some(own) } else { None };
-    let entry = Entry::parse(&source, own, token_id).map_err(invalid_entry)?;
+    let entry = Entry::parse(source, own, token_id).map_err(invalid_entry)?;
     Ok(LogEntry {
         indexed: tenants.indexed_fields(&entry, token_id)?,
         members: entry.members.into(),

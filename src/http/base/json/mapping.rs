@@ -95,13 +95,13 @@ impl Mapping {
     /// See [`Self::map_event`].
     pub(crate) fn map_item(
         &self,
-        item: &[u8],
+        item: &Source<'_>,
         tenants: TenantRule<'_>,
         token_id: Option<&str>,
     ) -> Result<LogEntry> {
         match self.map_event(item, tenants, token_id) {
             Err(error) if error.code == Code::MalformedJson && self.has_rules() => {
-                self.map_event(&wrap_in_object(item), tenants, token_id)
+                self.map_event(&Source::new(&wrap_in_object(item.bytes())), tenants, token_id)
             }
             entry => entry,
         }
@@ -116,15 +116,16 @@ impl Mapping {
     /// `tenants` does not allow. Without rules, see [`parse_entry`].
     pub(crate) fn map_event(
         &self,
-        event: &[u8],
+        source: &Source<'_>,
         tenants: TenantRule<'_>,
         token_id: Option<&str>,
     ) -> Result<LogEntry> {
-        let parse = |event: &[u8]| parse_entry(event, tenants, token_id);
         if !self.has_rules() {
-            return parse(event);
+            return parse_entry(source, tenants, token_id);
         }
-        let mapped = self.add_fields(event);
+        let parse = |event: &[u8]| parse_entry(&Source::new(event), tenants, token_id);
+        let event = source.bytes();
+        let mapped = self.add_fields(source);
         let parse_with = |tenant: Vec<u8>| parse(&prepend_fields(&[("tenant", tenant)], &mapped));
         let rule = self.tenant.as_deref();
         if let TenantRule::Only(own) = tenants {
@@ -149,8 +150,8 @@ impl Mapping {
 
     /// Adds the [`MAPPED_FIELDS`] that have a rule or are required to an event. Returns the event unchanged if it is not a
     /// JSON object.
-    fn add_fields<'a>(&self, event: &'a [u8]) -> Cow<'a, [u8]> {
-        let source = Source::new(event);
+    fn add_fields<'a>(&self, source: &Source<'a>) -> Cow<'a, [u8]> {
+        let event = source.bytes();
         let Ok(own) = source.field_values(MAPPED_FIELDS) else { return event.into() };
         let mut added = Vec::new();
         for ((name, rule), own) in MAPPED_FIELDS.into_iter().zip(&self.members).zip(own) {
@@ -198,8 +199,10 @@ mod tests {
     }
 
     fn mapped(query: &str, event: &str) -> String {
-        let entry =
-            parse(query).unwrap().map_event(event.as_bytes(), TenantRule::Any, None).unwrap();
+        let entry = parse(query)
+            .unwrap()
+            .map_event(&Source::new(event.as_bytes()), TenantRule::Any, None)
+            .unwrap();
         String::from_utf8(entry.members.to_vec()).unwrap()
     }
 
@@ -235,7 +238,7 @@ mod tests {
         );
         let latin1 = parse("type=t&action=/a")
             .unwrap()
-            .map_event(b"{\"a\":\"\xfc\"}", TenantRule::Any, None)
+            .map_event(&Source::new(b"{\"a\":\"\xfc\"}"), TenantRule::Any, None)
             .unwrap();
         assert!(latin1.members.starts_with("\"type\":\"t\",\"action\":\"ü\"".as_bytes()));
     }
@@ -247,8 +250,11 @@ mod tests {
             assert!(mapped(query, event).contains(r#""tenant":"acme","tenant#2":"rival""#));
         }
         assert!(!mapped("tenant=/tenant", event).contains("tenant#2"));
-        let entry =
-            parse("tenant=/none").unwrap().map_event(event.as_bytes(), TenantRule::Any, None);
+        let entry = parse("tenant=/none").unwrap().map_event(
+            &Source::new(event.as_bytes()),
+            TenantRule::Any,
+            None,
+        );
         assert_eq!(entry.unwrap().indexed[Field::Tenant as usize], None);
         assert!(mapped("tenant=/none", event).contains(r#""tenant":"","tenant#2":"rival""#));
         assert!(!mapped("tenant=/none", r#"{"type":"t","action":"a"}"#).contains("tenant"));
@@ -312,6 +318,11 @@ mod tests {
         ] {
             assert!(parse(query).is_err(), "{query}");
         }
-        assert!(parse("type=a&action=b").unwrap().map_event(b"7", TenantRule::Any, None).is_err());
+        assert!(
+            parse("type=a&action=b")
+                .unwrap()
+                .map_event(&Source::new(b"7"), TenantRule::Any, None)
+                .is_err()
+        );
     }
 }

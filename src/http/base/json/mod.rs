@@ -44,8 +44,10 @@ pub(crate) fn split_items<'a>(
 
 /// The entries of a `/log/batch`.
 pub(crate) struct Entries<'a> {
-    /// The raw bytes of each entry.
-    pub items: Vec<&'a [u8]>,
+    /// The JSON of each entry.
+    pub items: Vec<Source<'a>>,
+    /// The idempotency key of each entry, if they have their own.
+    pub keys: Option<Vec<String>>,
     /// Whether the body uses the API's own format, rather than a log shipper's (a JSON array, or one entry per line).
     pub is_batch: bool,
 }
@@ -55,18 +57,24 @@ pub(crate) struct Entries<'a> {
 /// # Errors
 /// `malformed_json`; `invalid_field` if there is no entry, there are too many, or a field is unknown.
 fn split_entries(body: &[u8]) -> Result<Entries<'_>> {
-    let mut is_batch = false;
-    let items = split_items(body, |text| match text.trim_ascii_start() {
-        [b'[', ..] => Ok(api::parse_value::<Items<'_, api::LogEntry, EVENTS_MAX>>(text)?.0),
+    let source = Source::new(body);
+    let text = source.text().as_bytes();
+    let (items, keys, is_batch) = match text.trim_ascii_start() {
+        [b'[', ..] => (api::parse_value::<Items<'_, (), EVENTS_MAX>>(text)?.0, None, false),
         [b'{', rest @ ..] if !rest.trim_ascii_start().starts_with(b"\"entries\"") => {
-            parse_ndjson(text)
+            (parse_ndjson(text)?, None, false)
+        }
+        _ if let Some(batch) = api::parse_exact::<LogBatch>(text) => {
+            let items = source.split_first_array();
+            return Ok(Entries { items, keys: batch.idempotency_keys, is_batch: true });
         }
         _ => {
-            is_batch = true;
-            Ok(parse_strict::<LogBatch<'_>>(text)?.entries.0)
+            let batch = parse_strict::<LogBatch<Items<'_, ()>>>(text)?;
+            (batch.entries.0, batch.idempotency_keys, true)
         }
-    })?;
-    Ok(Entries { items, is_batch })
+    };
+    let items = items.into_iter().map(|item| source.slice_value(item.get())).collect();
+    Ok(Entries { items, keys, is_batch })
 }
 
 /// Splits NDJSON in which some lines are not JSON objects. Returns `None` if there are too many lines, or if the body is
@@ -78,7 +86,12 @@ fn split_lines(body: &[u8]) -> Option<Entries<'_>> {
     let after_bracket = body.trim_ascii_start().strip_prefix(b"[");
     let is_array = after_bracket.is_some_and(|rest| rest.trim_ascii_start().starts_with(b"{"));
     let is_ndjson = has_object && !is_array && !is_json(body);
-    (is_ndjson && items.len() <= EVENTS_MAX).then_some(Entries { items, is_batch: false })
+    let items = Vec::from_iter(items.into_iter().map(Source::new));
+    (is_ndjson && items.len() <= EVENTS_MAX).then_some(Entries {
+        items,
+        keys: None,
+        is_batch: false,
+    })
 }
 
 /// Returns true if `bytes` is one JSON value. Its strings may contain invalid UTF-8.

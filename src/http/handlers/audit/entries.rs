@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use tallykeep_api_types::LogResponse;
 use tallykeep_machine::{Operation, OperationResult, Outcome, Snapshot};
+use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::error::Error;
 use tallykeep_query::page;
 use tallykeep_query::{Cursor, Gap, Page, find_gap};
@@ -41,10 +42,11 @@ pub(crate) async fn append_entry(
     body: Payload,
 ) -> HttpResult {
     api.guard.record.check_writable(Some(scope.namespace.id()), scope.object.as_ref())?;
-    let key = header.to_key(|| scope.key_scope(), &body);
+    let key = header.to_key(|| scope.key_scope(), body.bytes());
     let mapping = json::Mapping::for_entry(rules)?;
     let tenants = scope.tenant_rule();
-    let read = |body: &[u8]| mapping.map_event(body, tenants, scope.restrictions.token_id());
+    let read =
+        |body: &[u8]| mapping.map_event(&Source::new(body), tenants, scope.restrictions.token_id());
     let entry = body.parse_entries(api.client, &api.work.long_bodies, read).await?;
     let operation = Operation::Log(entry.into_command(scope.shard()));
     let OperationResult { outcome, replayed } = api.proposer.execute(key, operation).await?;

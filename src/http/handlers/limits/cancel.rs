@@ -15,8 +15,9 @@ use crate::base::error::{self, HttpResult};
 use crate::base::parameters::CancelParameters;
 use crate::base::response::json_response;
 use crate::context::api::{Api, ApiState};
+use crate::context::batch::{Batch, BatchKeys, BatchRequest};
 use crate::context::scope::{ObjectScope, WriteRequest};
-use crate::handlers::batch::{self, BatchChecks};
+use crate::handlers::batch;
 
 /// `POST /check/cancel`: cancels a request to `/check`.
 pub(crate) async fn cancel_check(State(api): ApiState, request: WriteRequest) -> HttpResult {
@@ -29,19 +30,17 @@ pub(crate) async fn cancel_check(State(api): ApiState, request: WriteRequest) ->
 pub(crate) async fn cancel_batch(
     State(api): ApiState,
     query: CancelParameters,
-    request: WriteRequest,
+    request: BatchRequest,
 ) -> HttpResult {
-    let WriteRequest { scope, key, body } = request;
-    let items = match batch::parse_checks(&scope, body)? {
-        BatchChecks::Each(checks) => {
-            checks.into_iter().map(|it| it.map(Operation::Check)).collect()
-        }
-        BatchChecks::Atomic(all) if query.items.is_none() => vec![Ok(Operation::CheckAll(all))],
-        BatchChecks::Atomic(_) => {
-            let message = "items: not allowed for an atomic batch, which is cancelled as a whole";
-            return Err(Error::new(Code::InvalidParameter, message).into());
-        }
+    let (scope, Batch { items, keys, is_atomic }) = batch::parse_checks(request)?;
+    let BatchKeys::Shared(key) = keys else {
+        let message = "idempotencyKeys: not allowed in a cancellation: cancel each item alone, with its key in the header";
+        return Err(Error::invalid_field(message).into());
     };
+    if is_atomic && query.items.is_some() {
+        let message = "items: not allowed for an atomic batch, which is cancelled as a whole";
+        return Err(Error::new(Code::InvalidParameter, message).into());
+    }
     let indexes = match query.items {
         Some(list) => parse_indexes(&list, items.len())?,
         None => (0..items.len()).collect(),

@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use serde::de::DeserializeOwned;
 
 use tallykeep_api_types as api;
-use tallykeep_api_types::SuccessResponse;
+use tallykeep_api_types::{JsonObject, SuccessResponse};
 use tallykeep_machine::{
     Charge, Check, CheckLimits, Decision, LimitDecision, Operation, OperationResult, Outcome,
     Refund, RefundScope, Rejection, Reset, SINCE_0_7,
@@ -25,8 +25,9 @@ use tallykeep_propose::Proposed;
 
 use super::{addresses, rejections};
 use crate::base::error::{self, HttpResult, Problem};
-use crate::base::response::{iso_time, json_response};
+use crate::base::response::{iso_time, json_response, raw_json_response};
 use crate::context::api::{Api, ApiState};
+use crate::context::batch::BatchKeys;
 use crate::context::idempotency::mark_replayed;
 use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::context::standard_headers::StandardHeaders;
@@ -36,6 +37,7 @@ use crate::middleware::tail;
 /// The error message for a check with neither `config` nor `type`.
 const CONFIG_REQUIRED: &str = r#"config is required without a type: pass a type that has a policy (--type), or limits, as in "config":{"requests":100,"windowMs":60000} (--limit 100/1m)"#;
 
+const PREFER: HeaderName = HeaderName::from_static("prefer");
 /// `X-RateLimit-Limit`: the limit that was applied.
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 /// `X-RateLimit-Remaining`: the number of requests that the limit still allows.
@@ -61,7 +63,7 @@ impl<S: Sync> FromRequestParts<S> for ResponseForm {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        let is_minimal = parts.headers.get("prefer").is_some_and(|value| value == "return=minimal");
+        let is_minimal = parts.headers.get(PREFER).is_some_and(|value| value == "return=minimal");
         Ok(if is_minimal { Self::Minimal } else { Self::Full })
     }
 }
@@ -149,7 +151,7 @@ pub(crate) async fn reset(State(api): ApiState, request: WriteRequest) -> HttpRe
     let Reset { object, identifier, type_, limit } = resets[0].clone();
     let subject = api.tail.capture_subject(&object, &identifier);
     let operations = resets.into_iter().map(|reset| Ok(Operation::Reset(reset)));
-    let results = batch::execute_batch(&api, key, operations.collect()).await;
+    let results = batch::execute_batch(&api, BatchKeys::Shared(key), operations.collect()).await;
     let explain = |rejection| {
         rejections::explain_names(
             &api,
@@ -222,7 +224,10 @@ fn parse_request<T: DeserializeOwned>(body: &[u8], is_guide: impl Fn(&T) -> bool
 
 /// Parses the body of a check. Unknown fields are ignored only if it has a `config`.
 pub(crate) fn parse_check(body: &[u8]) -> Result<api::Check> {
-    parse_request(body, |check: &api::Check| check.config.is_some())
+    match api::parse_exact(body) {
+        Some(check) => Ok(check),
+        None => parse_request(body, |check: &api::Check| check.config.is_some()),
+    }
 }
 
 /// Validates the body of a charge, and builds its command.
@@ -310,7 +315,7 @@ pub(super) fn decision_response(
         denial.retry_after = Some(wait_ms.div_ceil(1000));
         denial.retry_after_ms = None;
     }
-    with_limit_headers(standard_headers, json_response(&shown), decision, &shown)
+    with_limit_headers(standard_headers, raw_json_response(shown.to_json()), decision, &shown)
 }
 
 /// Adds the status and the rate limit headers of a decision to its response.
@@ -482,6 +487,7 @@ mod tests {
                     "retryAfter": 45, "retryAfterMs": 44_999, "reason": "rate_limited"},
             ],
         });
-        assert_eq!(serde_json::to_value(to_api_decision(&decision)).unwrap(), body);
+        let json = to_api_decision(&decision).to_json();
+        assert_eq!(serde_json::from_slice::<serde_json::Value>(&json).unwrap(), body);
     }
 }

@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
 use uuid::Uuid;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
-    AtomicDecision, ReserveResult, SettleResult, SettlementAction, parse_strict,
+    AtomicDecision, JsonObject, ReserveResult, SettleResult, SettlementAction,
 };
 use tallykeep_machine::limits::reservation;
 use tallykeep_machine::limits::reservation::{ReservationRecord, ReservedCounts};
@@ -31,13 +32,24 @@ use super::rejections::{self, format_names};
 use crate::base::body::Payload;
 use crate::base::budget::Client;
 use crate::base::error::{self, HttpResult, Problem};
-use crate::base::response::json_response;
+use crate::base::response::{json_response, raw_json_response};
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::context::api::{Api, ApiState, ClientApi};
+use crate::context::batch::{Batch, BatchItem, BatchRequest};
 use crate::context::idempotency::mark_replayed;
 use crate::context::scope::{ObjectScope, WriteRequest};
 use crate::handlers::batch;
 use crate::middleware::tail::{self, Subject};
+
+impl BatchItem for api::Reserve {
+    const LIST: &str = "reservations";
+    type Body<'de, I: Deserialize<'de>> = api::ReserveBatch<I>;
+}
+
+impl BatchItem for api::Settlement {
+    const LIST: &str = "settlements";
+    type Body<'de, I: Deserialize<'de>> = api::SettleBatch<I>;
+}
 
 /// `POST /reserve`: counts an estimated cost like a check. A later commit sets the actual cost.
 pub(crate) async fn reserve(
@@ -50,20 +62,9 @@ pub(crate) async fn reserve(
 }
 
 /// `POST /reserve/batch`: makes several reservations, independently.
-pub(crate) async fn reserve_batch(
-    api: ClientApi,
-    WriteRequest { scope, key, body }: WriteRequest,
-) -> HttpResult {
-    let items = body.parse_batch(
-        |batch: api::ReserveBatch| batch.reservations,
-        |text| {
-            Ok(parse_strict::<api::ReserveBatch<api::Items<'_, api::Reserve>>>(text)?
-                .reservations
-                .0)
-        },
-        |item| parse_strict(item),
-        |reserve| build_reservation(&scope, api.client, reserve),
-    )?;
+pub(crate) async fn reserve_batch(api: ClientApi, request: BatchRequest) -> HttpResult {
+    let (_, Batch { items, keys, .. }) =
+        request.parse(|scope, reserve, _| build_reservation(scope, api.client, reserve))?;
     let checks = items.iter().flatten().flat_map(|(all, _)| &all.checks);
     let policies = fallback::read_policy_limits(&api, checks.collect()).await?;
     let requests = items.iter().map(|item| match item {
@@ -76,7 +77,7 @@ pub(crate) async fn reserve_batch(
     let mut requests: Vec<_> = requests.collect();
     let operations = items.into_iter().map(|item| item.map(|(all, _)| Operation::CheckAll(all)));
     let mut undescribed = requests.iter_mut();
-    let results = batch::execute_and_describe(&api, key, operations.collect(), |item| {
+    let results = batch::execute_and_describe(&api, keys, operations.collect(), |item| {
         let request = undescribed.next().expect("a request for each item");
         let decided = item.and_then(|(OperationResult { outcome, replayed }, operation)| {
             if let Outcome::ReservationExpired { id } = outcome {
@@ -84,8 +85,9 @@ pub(crate) async fn reserve_batch(
                 problem.expired_reservation = Some(Uuid::from_bytes(id).to_string());
                 return Ok(ReserveResult::Failed(problem));
             }
+            let AtomicRequest { is_single, subjects } = request;
             let (decision, Decision { limit_decision, .. }) =
-                request.describe(&api, operation, outcome)?;
+                describe_atomic(&api, subjects, operation, outcome, *is_single)?;
             let status = if limit_decision.allowed { 200 } else { 429 };
             Ok(ReserveResult::Decided { status, limit: limit_decision.limit, decision, replayed })
         });
@@ -96,7 +98,8 @@ pub(crate) async fn reserve_batch(
         request.subjects.iter_mut().for_each(|subject| subject.status = Some(status));
         result
     });
-    let response = json_response(&api::ReserveResults { results: results.await?, policies });
+    let response =
+        raw_json_response(api::ReserveResults { results: results.await?, policies }.to_json());
     Ok(tail::attach_subjects(requests.into_iter().flat_map(|request| request.subjects), response))
 }
 
@@ -113,10 +116,7 @@ fn build_reservation(
             let one = api::Check { identifier, r#type, config, cost, strict: true };
             (vec![check::build_check(scope, one)?], true)
         }
-        (None, Some(checks)) if !has_more => {
-            let build = |one| check::build_check(scope, api::Check { strict: true, ..one });
-            (collect_checks(checks.into_iter().map(build))?, false)
-        }
+        (None, Some(checks)) if !has_more => (build_checks(scope, checks)?, false),
         (None, None) => {
             return Err(Error::invalid_field("missing field `identifier`, or `checks`"));
         }
@@ -133,10 +133,16 @@ fn build_reservation(
     Ok((CheckAll { checks, reserve: Some(reserve) }, is_single))
 }
 
+/// Validates the checks of an atomic request, and builds their commands.
+pub(crate) fn build_checks(scope: &ObjectScope, checks: Vec<api::Check>) -> Result<Vec<Check>> {
+    let build = |one| check::build_check(scope, api::Check { strict: true, ..one });
+    collect_checks(checks.into_iter().map(build))
+}
+
 /// Collects the checks of an atomic request, which fails if any of them is invalid.
-pub(crate) fn collect_checks(
-    checks: impl ExactSizeIterator<Item = Result<Check>>,
-) -> Result<Vec<Check>> {
+pub(crate) fn collect_checks<T>(
+    checks: impl ExactSizeIterator<Item = Result<T>>,
+) -> Result<Vec<T>> {
     if !(1..=ATOMIC_CHECKS_MAX).contains(&checks.len()) {
         let why = format!("checks: expected 1 to {ATOMIC_CHECKS_MAX} that are counted together");
         return Err(Error::invalid_field(why));
@@ -161,48 +167,64 @@ impl AtomicRequest {
         let subjects = api.tail.capture_subjects(checks.iter().map(Some));
         Self { is_single, subjects }
     }
+}
 
-    /// Returns the body for the request's outcome, without `policies`, and the decision of its most restrictive check.
-    fn describe(
-        &mut self,
-        api: &Api,
-        operation: &Operation,
-        outcome: Outcome,
-    ) -> Result<(AtomicDecision, Decision)> {
-        let (decisions, reservation) = match outcome {
-            Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
-            Outcome::CheckRejected { position, rejection } => {
-                let at = position as usize;
-                let error = rejections::explain_check(api, operation, at, rejection);
-                return Err(if self.is_single { error } else { with_check_index(at, error) });
-            }
-            other => return Err(error::from_outcome(&other)),
-        };
-        tail::record_decisions(&mut self.subjects, &decisions);
-        let deciding = LimitDecision::strictest(&decisions, |decision| &decision.limit_decision);
-        let deciding =
-            deciding.ok_or_else(|| Error::internal("an atomic check has no decision"))?;
-        let would_deny =
-            deciding.limit_decision.allowed && decisions.iter().any(|one| one.would_deny);
-        let results = if self.is_single {
-            Vec::new()
-        } else {
-            decisions.iter().map(|decision| check::to_check_result(decision, false)).collect()
-        };
-        let mut decision = api::Decision { would_deny, ..check::to_api_decision(deciding) };
-        // The check with the longest wait need not have the first reason.
-        decision.limit_decision.reason =
-            decisions.iter().filter_map(|one| one.limit_decision.reason).min();
-        let shown = AtomicDecision {
-            decision,
-            results,
-            policies: Vec::new(),
-            reservation: reservation.map(|NewReservation { id, expires_ms }| {
-                to_api_reservation(id, Reservation { state: ReservationState::Active, expires_ms })
-            }),
-        };
-        Ok((shown, deciding.clone()))
+/// Converts the outcome of an atomic batch to its result as an item of another batch.
+pub(crate) fn to_atomic_result(
+    api: &Api,
+    subjects: &mut [Subject],
+    operation: &Operation,
+    OperationResult { outcome, replayed }: OperationResult,
+) -> api::CheckResult {
+    match describe_atomic(api, subjects, operation, outcome, false) {
+        Ok((AtomicDecision { decision, results, .. }, deciding)) => {
+            let LimitDecision { allowed, limit, .. } = deciding.limit_decision;
+            let status = if allowed { 200 } else { 429 };
+            api::CheckResult::Decided { status, limit, decision, results, replayed }
+        }
+        Err(error) => api::CheckResult::Failed(error::to_item_problem(&error)),
     }
+}
+
+/// Returns the body for an atomic request's outcome, without `policies`, and the decision of its most restrictive check.
+fn describe_atomic(
+    api: &Api,
+    subjects: &mut [Subject],
+    operation: &Operation,
+    outcome: Outcome,
+    is_single: bool,
+) -> Result<(AtomicDecision, Decision)> {
+    let (decisions, reservation) = match outcome {
+        Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
+        Outcome::CheckRejected { position, rejection } => {
+            let at = position as usize;
+            let error = rejections::explain_check(api, operation, at, rejection);
+            return Err(if is_single { error } else { with_check_index(at, error) });
+        }
+        other => return Err(error::from_outcome(&other)),
+    };
+    tail::record_decisions(subjects, &decisions);
+    let deciding = LimitDecision::strictest(&decisions, |decision| &decision.limit_decision);
+    let deciding = deciding.ok_or_else(|| Error::internal("an atomic check has no decision"))?;
+    let would_deny = deciding.limit_decision.allowed && decisions.iter().any(|one| one.would_deny);
+    let results = if is_single {
+        Vec::new()
+    } else {
+        decisions.iter().map(|decision| check::to_check_result(decision, false)).collect()
+    };
+    let mut decision = api::Decision { would_deny, ..check::to_api_decision(deciding) };
+    // The check with the longest wait need not have the first reason.
+    decision.limit_decision.reason =
+        decisions.iter().filter_map(|one| one.limit_decision.reason).min();
+    let shown = AtomicDecision {
+        decision,
+        results,
+        policies: Vec::new(),
+        reservation: reservation.map(|NewReservation { id, expires_ms }| {
+            to_api_reservation(id, Reservation { state: ReservationState::Active, expires_ms })
+        }),
+    };
+    Ok((shown, deciding.clone()))
 }
 
 /// Counts all checks or none, and builds a response with the same status, headers and top-level fields as `/check`.
@@ -217,11 +239,16 @@ pub(crate) async fn check_atomically(
         let policies = fallback::read_policy_limits(api, all.checks.iter().collect()).await?;
         let (executed, proposed) =
             api.proposer.execute_and_keep(key, Operation::CheckAll(all)).await?;
-        let (shown, deciding) =
-            request.describe(api, &proposed.operations()[0], executed.outcome)?;
+        let (shown, deciding) = describe_atomic(
+            api,
+            &mut request.subjects,
+            &proposed.operations()[0],
+            executed.outcome,
+            is_single,
+        )?;
         let shown = AtomicDecision { policies, ..shown };
         let standard = api.standard_headers;
-        let response = json_response(&shown);
+        let response = raw_json_response(shown.to_json());
         let response = check::with_limit_headers(standard, response, &deciding, &shown.decision)?;
         Ok::<_, Problem>(mark_replayed(response, executed.replayed))
     };
@@ -318,7 +345,7 @@ pub(crate) async fn cancel(State(api): ApiState, scope: ObjectScope, uri: Uri) -
 
 /// Accepts only an empty body or an empty object, because a caller that sends a `cost` expects it to have an effect.
 fn reject_fields(body: Payload) -> Result<()> {
-    #[derive(serde::Deserialize)]
+    #[derive(Deserialize)]
     struct NoFields {}
 
     if !body.bytes().is_empty() {
@@ -364,28 +391,16 @@ fn build_extension_response(api: &Api, reservation: api::Reservation) -> Respons
 }
 
 /// `POST /settle/batch`: commits or releases several reservations, independently.
-pub(crate) async fn settle_batch(
-    State(api): ApiState,
-    scope: ObjectScope,
-    body: Payload,
-) -> HttpResult {
-    let items = body.parse_batch(
-        |batch: api::SettleBatch| batch.settlements,
-        |text| {
-            Ok(parse_strict::<api::SettleBatch<api::Items<'_, api::Settlement>>>(text)?
-                .settlements
-                .0)
-        },
-        |item| parse_strict(item),
-        validate_settlement,
-    )?;
+pub(crate) async fn settle_batch(State(api): ApiState, request: BatchRequest) -> HttpResult {
+    let (scope, Batch { items, keys, .. }) =
+        request.parse(|_, item, _| validate_settlement(item))?;
     let ids: Vec<_> = items.iter().flatten().map(|(id, _)| *id).collect();
     let hidden = find_hidden(&api, &scope, &ids).await?;
     let operations = items.iter().cloned().map(|item| match item? {
         (id, _) if hidden.contains(&id) => Err(unknown_reservation()),
         (id, settlement) => Ok(build_settlement(&scope, id, settlement)),
     });
-    let executed = batch::execute_batch(&api, None, operations.collect()).await?;
+    let executed = batch::execute_batch(&api, keys, operations.collect()).await?;
     if executed.iter().flatten().any(|result| is_unknown_limit(&result.outcome)) {
         // The other items have been applied, so the error must not say that nothing was changed.
         let barrier = api.cluster.reads().barrier(deadline::current()).await;

@@ -55,7 +55,8 @@ pub(crate) async fn should_rate_limit(
 ) -> Response {
     let api = &*api;
     let scope = &scope;
-    let key = call.body.as_ref().ok().and_then(|body| header.to_key(|| scope.key_scope(), body));
+    let key =
+        call.body.as_ref().ok().and_then(|body| header.to_key(|| scope.key_scope(), body.bytes()));
     let subjects = &OnceLock::new();
     let response = grpc::serve_unary(call, |request: RateLimitRequest| async move {
         let quota_mode = request.quota_mode;
