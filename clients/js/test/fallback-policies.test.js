@@ -137,7 +137,7 @@ test("a block that the process has seen applies in an outage, until it expires o
   await teach({ results: [BLOCKED] }, () => client.check(own("checked")));
   await teach({ results: [{ ...BLOCKED, retryAfterMs: 5_000 }] }, () => client.reserve(own("paused")));
   const checks = [own("bystander"), own("atomic")];
-  await teach({ ...BLOCKED, results: [ALLOWED, BLOCKED] }, () => client.checkAll({ checks }));
+  await teach({ results: [{ ...BLOCKED, results: [ALLOWED, BLOCKED] }] }, () => client.checkAll({ checks }));
   const listDenied = async () => {
     const denied = [];
     for (const identifier of ["listed", "checked", "paused", "bystander", "atomic"]) {
@@ -154,7 +154,7 @@ test("a block that the process has seen applies in an outage, until it expires o
   nowMs += 5_000;
   await teach({}, () => client.charge(own("checked")));
   await teach({}, () => client.check(own("listed")));
-  await teach({ ...BLOCKED, results: [BLOCKED, ALLOWED] }, () => client.checkAll({ checks }));
+  await teach({ results: [{ ...BLOCKED, results: [BLOCKED, ALLOWED] }] }, () => client.checkAll({ checks }));
   assert.deepEqual(await listDenied(), ["checked", "bystander"]);
 });
 

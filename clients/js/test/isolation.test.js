@@ -37,8 +37,8 @@ const FLOODS = {
 for (const [kind, call] of Object.entries(FLOODS)) {
   test(`a flood of ${kind} delays no other call`, OPTIONS, async (t) => {
     const { client, held } = await setUp(t);
-    for (let index = 0; index < 200; index++) call(client, `${index}`).catch(() => {});
-    await waitFor("the flood is in flight", () => held.length >= 64);
+    for (let index = 0; index < 9_000; index++) call(client, `${index}`).catch(() => {});
+    await waitFor("the flood is in flight", () => held.length >= 8);
     await client.refund({ identifier: "customer", type: "api", amount: 1 });
     await client.reservation("job").extend(1_000);
     assert.ok((await client.check(login("customer"))).counted);
@@ -49,11 +49,11 @@ for (const [kind, call] of Object.entries(FLOODS)) {
 test("calls that expire in the queue of a flood use the fallback, and start no outage", OPTIONS, async (t) => {
   const advance = stopClock(t);
   const { client, held } = await setUp(t);
-  const calls = Array.from({ length: 200 }, () => client.checkAll({ checks: [login("attacker", 50)] }));
-  await waitFor("two lanes are full", () => held.length === 128);
+  const calls = Array.from({ length: 9_000 }, () => client.checkAll({ checks: [login("attacker", 50)] }));
+  await waitFor("two lanes are full", () => held.length === 8);
   advance(TIMEOUT_MS - 500);
   for (const response of held) json(response, 200, RESPONSE);
-  assert.equal((await Promise.all(calls)).filter(({ allowed }) => allowed).length, 128 + 50);
+  assert.equal((await Promise.all(calls)).filter(({ allowed }) => allowed).length, 8_000 + 50);
   assert.ok((await client.check(login("customer"))).counted);
 });
 
@@ -71,10 +71,10 @@ test("a flood starts an outage once the cluster has decided nothing since the ca
   const advance = stopClock(t);
   const { client, held } = await setUp(t);
   const attack = () => client.checkAll({ checks: [login("attacker")] });
-  for (let index = 0; index < 64; index++) void attack();
-  await waitFor("the ordinary lane is full", () => held.length === 64);
+  for (let index = 0; index < 4_000; index++) void attack();
+  await waitFor("the ordinary lane is full", () => held.length === 4);
   const excess = attack();
-  const response = await waitFor("the excess is sent", () => held[64]);
+  const response = await waitFor("the excess is sent", () => held[4]);
   advance(TIMEOUT_MS);
   fail(response);
   assert.ok((await excess).allowed);
@@ -83,8 +83,8 @@ test("a flood starts an outage once the cluster has decided nothing since the ca
 
 test("a flood of one type does not delay calls of another type for the same identifier", OPTIONS, async (t) => {
   const { client, held } = await setUp(t);
-  for (let index = 0; index < 200; index++) void client.checkAll({ checks: [login("attacker"), login("alice")] });
-  await waitFor("the flood is in flight", () => held.length === 128);
+  for (let index = 0; index < 9_000; index++) void client.checkAll({ checks: [login("attacker"), login("alice")] });
+  await waitFor("the flood is in flight", () => held.length === 8);
   assert.ok((await client.checkAll({ checks: [{ ...login("alice"), type: "api" }] })).counted);
 });
 

@@ -36,7 +36,7 @@ for (const [code, logged, charged] of [
     const listDoubtful = captureDoubtfulCosts(t);
     const charges = [];
     const node = await startFakeNode(t, ({ url }, response, body) => {
-      if (url.includes("/cancel")) return json(response, 200, { results: Array(2).fill({ status: 200, found: true }) });
+      if (url.includes("/cancel")) return json(response, 200, { results: Array(3).fill({ status: 200, found: true }) });
       if (/^\/(check|reserve)\/batch/.test(url)) return fail(response, code);
       const sent = JSON.parse(body).charges ?? [];
       charges.push(...sent);

@@ -118,7 +118,7 @@ test("checkAll posts to /check/batch, reserve to /reserve/batch, and commit to /
   const results = [{ status: 200, ...ALLOWED }];
   const node = await startFakeNode(t, ({ url }, response) => {
     const held = { ...HELD, results: [{ status: 200, ...ALLOWED, ...HELD }] };
-    json(response, 200, url.startsWith("/check") ? { ...ALLOWED, results } : held);
+    json(response, 200, url.startsWith("/check") ? { results: [{ status: 200, ...ALLOWED, results }] } : held);
   });
   const client = new Client({ endpoints: [node.endpoint] });
   assert.deepEqual(await client.checkAll({ checks: [{ identifier: "a\n", type: "login", cost: 2 }] }), {
@@ -137,7 +137,7 @@ test("checkAll posts to /check/batch, reserve to /reserve/batch, and commit to /
   assert.deepEqual(
     node.requests.map(({ path, body }) => [/^(.*)\?binding=RATE_LIMITER$/.exec(path)[1], JSON.parse(body)]),
     [
-      ["/check/batch", { checks: [{ identifier: "a\\u000a", type: "login", cost: 2 }], atomic: true }],
+      ["/check/batch", { checks: [{ checks: [{ identifier: "a\\u000a", type: "login", cost: 2 }], atomic: true }] }],
       ["/reserve/batch", { reservations: [{ ...sent, ttlMs: 5_000, onExpiry: "charge" }] }],
       ["/reserve/batch", { reservations: [{ checks: [sent], ttlMs: 60_000 }] }],
       ["/settle/batch", { settlements: [{ reservation: ID, action: "commit" }] }],

@@ -39,7 +39,7 @@ async function setUp(t, intercept = () => {}) {
   const node = await startFakeNode(t, async ({ url, headers }, response, body) => {
     if (url.includes("/extend")) return json(response, 200, { expiresInMs: 60_000 });
     const [[kind, items]] = Object.entries(JSON.parse(body));
-    batches.push({ kind, items, key: headers["idempotency-key"] });
+    batches.push({ kind, items, key: headers["idempotency-key"], itemKeys: JSON.parse(body).idempotencyKeys });
     await intercept(kind, response);
     const accept = (item) => ({ status: 200, ...ALLOWED, reservation: item.identifier ?? "a", state: "any", id: "id" });
     if (!response.headersSent) json(response, 200, { results: items.map(accept) });
@@ -77,7 +77,7 @@ test("concurrent reservations, settlements and charges are sent in one batch per
   ]);
 });
 
-test("a call with an explicit idempotency key is sent in a separate batch", async (t) => {
+test("calls with explicit idempotency keys share a batch of their own", async (t) => {
   const { client, batches } = await setUp(t);
   const calls = {
     checks: (options) => client.check({ ...CHECK, ...options }),
@@ -87,8 +87,8 @@ test("a call with an explicit idempotency key is sent in a separate batch", asyn
   };
   for (const [kind, call] of Object.entries(calls)) {
     await Promise.all([call({}), call({ idempotencyKey: 'a "b"' }), call({}), call({ idempotencyKey: "c" })]);
-    const sent = batches.splice(0).map((one) => `${one.items.length} ${one.kind} ${one.key.replace(/.*ttl.*/, "new")}`);
-    assert.deepEqual(sent.sort(), [`1 ${kind} "a \\"b\\""`, `1 ${kind} "c"`, `2 ${kind} new`]);
+    const sent = batches.splice(0).map((one) => `${one.items.length} ${one.kind} ${one.itemKeys}`);
+    assert.deepEqual(sent.sort(), [`2 ${kind} a "b",c`, `2 ${kind} undefined`]);
   }
 });
 

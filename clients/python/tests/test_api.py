@@ -54,10 +54,8 @@ def ignore_policies(*_: object) -> None:
 
 
 def parse_decision(response: Response) -> Decision:
-    """Parses the response to an atomic batch of checks."""
-    (result,) = _api.check_atomically(ignore_policies, _api.check_all([]), None).read(response)
-    assert isinstance(result, Decision)
-    return result
+    """Parses a response that has a single decision."""
+    return _api._read_decision(response, _api._parse_object(response))
 
 
 def test_check_request_contains_identifier_type_and_limit() -> None:
@@ -287,8 +285,8 @@ def test_decision_reports_would_deny_for_an_exceeded_soft_limit() -> None:
 
 def test_check_all_sends_an_atomic_batch_and_parses_each_result() -> None:
     atomic = _api.check_all([make_check("i", "login", 5, 1), make_check("", "ip", cost=2)])
-    request = _api.check_atomically(ignore_policies, atomic, None)
-    assert (request.path, json.loads(request.body)) == (
+    request = _api.check_batch(ignore_policies, [atomic], None)
+    assert (request.path, *json.loads(request.body)["checks"]) == (
         "/check/batch",
         {
             "checks": [
@@ -335,7 +333,7 @@ def test_reserve_request_has_a_checks_list_only_for_a_reservation_with_several_c
 
 def test_commit_and_release_requests_identify_the_reservation_by_id() -> None:
     commits = [_api.Settlement('r"1', "commit", cost) for cost in (None, 1800, {"tokens": 0})]
-    batch = _api.settle_batch([*commits, _api.Settlement("r", "release")], None)
+    batch = _api.settle_batch([*commits, _api.Settlement("r", "release")])
     commit = {"reservation": 'r"1', "action": "commit"}
     assert (batch.path, batch.settles) == ("/settle/batch", True)
     assert json.loads(batch.body)["settlements"] == [

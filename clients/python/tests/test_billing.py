@@ -219,7 +219,7 @@ def serve(reply: Reply, request: ReceivedRequest) -> None:
         {"type": "pro", "limits": [*soft, RATE]},
         {"type": "free", "limits": [RATE]},
     ]
-    (items,) = json.loads(request.body).values()
+    items, *_ = json.loads(request.body).values()
     reply.json(200, {"results": [{"status": 200, **ALLOWED} for _ in items], "policies": policies})
 
 
@@ -452,6 +452,8 @@ class Customer:
     is_running: bool = True
     admitted: list[ExpectedCharge] = field(default_factory=list)
     refunded: list[ExpectedCharge] = field(default_factory=list)
+    cancelled: list[ExpectedCharge] = field(default_factory=list)
+    """Denied checks that the cluster may have admitted. Their cancellations are refunds."""
     granted: int = 0
     event_counts: Counter[object] = field(default_factory=Counter)
 
@@ -487,7 +489,8 @@ class Customer:
                 if is_unanswered:
                     unanswered.remove((self.name, cost))
                 if is_unanswered and not decision.counted:
-                    self.admitted.append((cost, {None, 1, *self.find_months(since_ms, 2_000)}))
+                    charges = self.admitted if decision.allowed else self.cancelled
+                    charges.append((cost, {None, 1, *self.find_months(since_ms, 2_000)}))
                     self.event_counts["unanswered"] += 1
                 elif decision.allowed and cost:
                     self.admitted.append((cost, months))
@@ -527,8 +530,11 @@ class Customer:
         first, second = periods = sorted(periods, key=lambda period: period["startTime"])
         assert first["status"] == "closed"
         assert first["endTime"] == self.end_ms == second["startTime"]
-        assert (first["admitted"], second["admitted"]) in list_totals(self.admitted), periods
-        assert (first["refunded"], second["refunded"]) in list_totals(self.refunded), periods
+        assert any(
+            (first["admitted"] - a, second["admitted"] - b) in list_totals(self.admitted)
+            and (first["refunded"] - a, second["refunded"] - b) in list_totals(self.refunded)
+            for a, b in list_totals(self.cancelled)
+        ), periods
         balance, credits = 0, Counter[str]()
         for period in periods:
             total, period_credits = period["total"], Counter(period.get("credits"))

@@ -108,7 +108,7 @@ def test_atomic_check_is_cancelled_whole_and_each_metered_part_is_logged_if_that
     checks = [Check("a", "free"), Check("b", "paid"), Check("c", "uncached", cost={"calls": 5})]
     assert not client.check_all(checks)
     logged = wait_for("both are logged", lambda: list_logged(caplog.messages, DENIED)[1:])
-    assert [request.path for request in list_cancellations(node)] == ["/check/batch/cancel"]
+    assert [request.path for request in list_cancellations(node)] == ["/check/batch/cancel?items=0"]
     time_ms = logged[0]["time"]
     assert start_ms - 10 <= time_ms <= time.time() * 1000
     assert list_logged(caplog.messages, DENIED) == [

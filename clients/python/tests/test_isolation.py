@@ -122,22 +122,25 @@ def test_flood_starts_an_outage_once_the_cluster_has_decided_nothing_since_the_c
 def test_flood_of_one_type_does_not_delay_another_type_for_the_same_identifier(
     nodes: Nodes,
 ) -> None:
-    (node,) = nodes(
-        lambda reply, request: (
-            reply.hang() if b"login" in request.body else reply.json(200, RESPONSE)
-        )
-    )
+    has_ended = threading.Event()
+
+    def respond(reply: Reply, request: ReceivedRequest) -> None:
+        if b'"cost":2' in request.body:
+            has_ended.wait(60)
+        reply.json(200, RESPONSE)
 
     async def run() -> None:
-        async with AsyncClient([node.endpoint], timeout_s=60) as client:
-            calls = [client.check_all([Check("alice", "login", limits=LIMITS)]) for _ in range(20)]
-            flood = [asyncio.create_task(call) for call in calls]
+        async with AsyncClient([nodes(respond)[0].endpoint], timeout_s=60) as client:
+            # The first four calls of the flood are in the ordinary lane, and do not hang.
+            checks = [
+                Check("alice", "login", limits=LIMITS, cost=cost) for cost in [1] * 4 + [2] * 16
+            ]
+            flood = [asyncio.create_task(client.check_all([check])) for check in checks]
             await asyncio.sleep(0)
-            # The first calls of the flood occupy the ordinary lane.
-            for call in flood[:4]:
-                call.cancel()
             assert (await client.check_all([Check("alice", "api", limits=LIMITS)])).counted
             assert not any(call.done() for call in flood[4:])
+            has_ended.set()
+            await asyncio.gather(*flood)
 
     asyncio.run(run())
 

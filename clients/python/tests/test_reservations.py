@@ -441,7 +441,7 @@ def test_ctrl_c_during_a_client_call_leaves_no_reservation_open(
     ]
 
 
-def test_concurrent_calls_are_batched_unless_they_have_idempotency_keys(nodes: Nodes) -> None:
+def test_concurrent_calls_are_batched_apart_from_those_with_idempotency_keys(nodes: Nodes) -> None:
     (node,) = nodes(grant)
 
     async def main() -> None:
@@ -460,11 +460,11 @@ def test_concurrent_calls_are_batched_unless_they_have_idempotency_keys(nodes: N
     asyncio.run(main())
     sent = []
     for request in node.requests:
-        (items,) = json.loads(request.body).values()
-        sent.append((request.path, len(items), "" if "ttl" in (request.key or "") else request.key))
-    batches = [(1, '"k"'), (1, '"l"'), (50, "")]
+        items, *keys = json.loads(request.body).values()
+        sent.append((request.path, len(items), keys))
+    batches: list[tuple[int, Any]] = [(2, [["k", "l"]]), (50, [])]
     expected = [(path, *batch) for path in ("/charge/batch", "/reserve/batch") for batch in batches]
-    assert sorted(sent) == [*expected, ("/settle/batch", 52, "")]
+    assert sorted(sent) == [*expected, ("/settle/batch", 52, [])]
 
 
 @pytest.mark.parametrize(

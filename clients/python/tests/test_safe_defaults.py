@@ -29,7 +29,7 @@ def respond(*, policies: Any = None, **fields: Any) -> Any:
     """Returns a handler that gives each item of a batch a result with these fields."""
 
     def handle(reply: Reply, request: ReceivedRequest) -> None:
-        (items,) = json.loads(request.body).values()
+        items, *_ = json.loads(request.body).values()
         results = [{"status": 200, **ALLOWED, **fields} for _ in items]
         reply.json(200, {"results": results} | ({"policies": policies} if policies else {}))
 
@@ -196,7 +196,8 @@ def test_cached_block_ends_when_the_cluster_allows_a_check_but_not_a_charge(
         return [name for name in decisions if not decisions[name]]
 
     def decide_atomically(*results: Any) -> None:
-        node.handler = lambda reply, _: reply.json(429, BLOCKED | {"results": results})
+        body = {"results": [BLOCKED | {"results": results}]}
+        node.handler = lambda reply, _: reply.json(200, body)
         client.check_all([Check(name, "t", **LIMIT) for name in "ab"])
 
     allowed = {"status": 200, **ALLOWED}

@@ -52,10 +52,7 @@ def deny(*waits_ms: int | None) -> Callable[[Reply, ReceivedRequest], None]:
                 "allowed": False,
                 "retryAfterMs": pending_waits_ms.pop(0),
             }
-        if b'"atomic"' in request.body:
-            reply.json(result["status"], result)
-        else:
-            reply.json(200, {"results": [result]})
+        reply.json(200, {"results": [result]})
 
     return respond
 

@@ -88,8 +88,13 @@ impl Api {
         request.parameters([("binding", self.log_binding.clone())])
     }
 
-    pub(crate) fn batch(&self, kind: Kind, items: &[Vec<u8>]) -> Request {
-        let body = |start: &str| [start.as_bytes(), &items.join(&b','), b"]}"].concat();
+    /// Builds the request of a batch. `keys` has the caller's idempotency key for each item, or is empty.
+    pub(crate) fn batch(&self, kind: Kind, items: &[Vec<u8>], keys: &[String]) -> Request {
+        let keys = match keys {
+            [] => Vec::new(),
+            keys => [&br#","idempotencyKeys":"#[..], &json(&keys)].concat(),
+        };
+        let body = |start: &str| [start.as_bytes(), &items.join(&b','), b"]", &keys, b"}"].concat();
         match kind {
             Kind::Checks => self.decision_request(&["check", "batch"], body(r#"{"checks":["#)),
             Kind::Reservations => {
@@ -108,7 +113,7 @@ impl Api {
         }
     }
 
-    pub(crate) fn decision_request(&self, path: &[&str], body: Vec<u8>) -> Request {
+    fn decision_request(&self, path: &[&str], body: Vec<u8>) -> Request {
         Request { asks_for_decision: true, ..self.limiter_request(path, body) }
     }
 

@@ -16,7 +16,7 @@ use crate::limits::limiter::{Limit, check_limits};
 use crate::limits::report::UNREPORTED_MAX;
 use crate::limits::unacknowledged::UndoPermits;
 use crate::transport::batch::ITEMS_IN_FLIGHT_MAX;
-use crate::transport::calls::{Calls, SINGLES_MAX};
+use crate::transport::calls::Calls;
 use crate::transport::failover::Nodes;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -191,8 +191,7 @@ impl Builder {
             key_margin: self.key_margin,
             token: Mutex::new(token),
             new_http: Box::new(new_http),
-            batched: Backlog::new(ITEMS_IN_FLIGHT_MAX),
-            unbatched: Backlog::new(SINGLES_MAX),
+            backlog: Backlog::new(ITEMS_IN_FLIGHT_MAX),
             outage: Mutex::default(),
             wait_queues: Default::default(),
             reports: Default::default(),

@@ -115,7 +115,7 @@ impl Client {
         Ok(())
     }
 
-    /// Returns a clone that sends each write unbatched, with this idempotency key: checks, reservations, `charge`,
+    /// Returns a clone that sends each write with this idempotency key: checks, reservations, `charge`,
     /// `refund`, `reset`, `change_terms` and `log`. The cluster executes calls with the same key and the same arguments
     /// only once. Use the clone for one call and its retries.
     ///
@@ -265,9 +265,7 @@ impl Client {
         // A caller that repeats its own key may have received and used the expired reservation, and must not get a
         // second one.
         let is_lost = |error: &Error| has_expired(error) && error.undone().is_some();
-        let is_batched = self.may_batch() && (group.expiry.is_some() || !group.is_list);
-        let backlog = if is_batched { &self.calls.batched } else { &self.calls.unbatched };
-        let waiting = backlog.add(group.checks);
+        let waiting = self.calls.backlog.add(group.checks);
         let time = SystemTime::now();
         match self.decide_remotely(group, waiting.lane).await {
             Err(error) if error.code() == Some("cost_exceeds_limit") => deny(error),
@@ -303,41 +301,26 @@ impl Client {
     }
 
     async fn decide_remotely(&self, group: &Group<'_>, lane: Lane) -> Result<Reserved> {
-        let Calls { api, local, .. } = &*self.calls;
+        let local = &self.calls.local;
         if local.fallback != Fallback::Fail {
             self.calls.check_outage(&group.checks[0])?;
         }
-        let Outcome { response, policies, reservation } = match (group.expiry, group.is_list) {
-            (Some(_), _) => self.send_item(Kind::Reservations, lane, group.to_json()).await?,
-            (None, false) => self.send_item(Kind::Checks, lane, group.to_json()).await?,
-            (None, true) => {
-                let request = api.decision_request(&["check", "batch"], group.to_json());
-                let request = Request { lane, ..request };
-                let response = match self.may_batch() {
-                    true => self.calls.send_atomic(request).await?,
-                    false => self.call(&request).await?,
-                };
-                let policies = Arc::new(response.policies());
-                Outcome { response, policies, reservation: None }
-            }
-        };
+        let kind = if group.expiry.is_some() { Kind::Reservations } else { Kind::Checks };
+        let Outcome { response, policies, reservation } =
+            self.send_item(kind, lane, group.to_json()).await?;
         group.checks.iter().for_each(|check| local.cache_policies(check, &policies));
         let decision = response.decision()?;
         local.record_blocks(group, &decision);
         Ok(Reserved { decision, reservation })
     }
 
-    fn may_batch(&self) -> bool {
-        self.key.is_none() && self.node.is_none()
-    }
-
-    /// Sends an item in a shared batch, or alone if this clone has its own idempotency key or is pinned to a node.
+    /// Sends an item in a shared batch, or alone if this clone is pinned to a node.
     async fn send_item(&self, kind: Kind, lane: Lane, item: Vec<u8>) -> Result<Outcome> {
-        if self.may_batch() {
-            return self.calls.send_batched(kind, lane, item).await;
+        if self.node.is_none() {
+            return self.calls.send_batched(kind, lane, item, self.key.clone()).await;
         }
-        let response = self.call(&Request { lane, ..self.calls.api.batch(kind, &[item]) }).await?;
-        Ok(batch::split(&self.calls, kind, &response, 1)?.remove(0))
+        let response = self.call(&self.calls.api.batch(kind, &[item], &[])).await?;
+        Ok(batch::split(&self.calls, kind == Kind::Reservations, &response, 1)?.remove(0))
     }
 
     /// Counts the whole cost of `check` unconditionally, even beyond the limit: `allowed` is always true. Use it for a

@@ -129,9 +129,9 @@ impl Error {
         Self { node_errors: errors.into(), key: key.map(Into::into), ..self }
     }
 
-    /// Removes the key, for a call of a batch: the key belongs to the whole batch.
-    pub(crate) fn without_key(self) -> Self {
-        Self { key: None, ..self }
+    /// Replaces the key of a whole batch by that of one of its calls.
+    pub(crate) fn with_key(self, key: Option<&str>) -> Self {
+        Self { key: key.map(Into::into), ..self }
     }
 
     pub(crate) fn with_undone(self, undone: Undone) -> Self {

@@ -165,7 +165,7 @@ def grant(reply: Reply, request: ReceivedRequest) -> None:
     """
     if request.path.endswith("/extend"):
         return reply.json(200, {"expiresInMs": json.loads(request.body).get("ttlMs", 200)})
-    ((kind, items),) = json.loads(request.body).items()
+    (kind, items), *_ = json.loads(request.body).items()
     results = [{"status": 200, **ALLOWED, "state": "open"} for _ in items]
     if kind == "reservations":
         for item, result in zip(items, results, strict=True):

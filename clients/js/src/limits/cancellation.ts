@@ -8,7 +8,7 @@ import type { UndoOutcome } from "./unacknowledged.js";
 
 const pending = new PendingLog("cancellation", "cancellations");
 
-/** @param items The positions of the checks to cancel. Undefined for all, which an atomic batch requires. */
+/** @param items The positions of the checks to cancel. Undefined for all. */
 export function buildCancellation({ path, headers, body }: WireRequest, items: number[] | undefined): WireRequest {
   const selection = items === undefined ? "" : `&items=${items.join()}`;
   return { method: "POST", path: path.replace("?", "/cancel?") + selection, headers, body };

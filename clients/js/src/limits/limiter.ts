@@ -14,7 +14,7 @@ import type { LocalHold } from "./local-counts.js";
 import { UnacknowledgedCalls, type UndoOutcome } from "./unacknowledged.js";
 import { Settlements } from "./settlements.js";
 import { Batcher, type BatchItem, type Exchange } from "../transport/batcher.js";
-import { BATCHES, UNBATCHED } from "../transport/queue.js";
+import { BATCHES } from "../transport/queue.js";
 import { IS_WORKERS } from "../util/platform.js";
 import type { WireRequest, WireResponse } from "../transport/transport.js";
 
@@ -107,8 +107,7 @@ export class Limiter {
   /** The batchers, by lane. */
   readonly #checks: Batcher<PendingDecision>[];
   readonly #reservations: Batcher<PendingDecision>[];
-  readonly #batched = new Backlog(BATCHES.inFlightMax * BATCHES.itemsMax);
-  readonly #unbatched = new Backlog(UNBATCHED.inFlightMax);
+  readonly #backlog = new Backlog(BATCHES.inFlightMax * BATCHES.itemsMax);
   /** The current outage and the error that caused it. Undefined if the last request got a decision. */
   #outage: { error: unknown; untilMs: number } | undefined;
   #nextProbeMs = 0;
@@ -121,8 +120,8 @@ export class Limiter {
     this.settlements = new Settlements(route);
     this.#unacknowledged = new UnacknowledgedCalls(route, this.settlements);
     const lanes = Object.values(LANES);
-    this.#checks = lanes.map((lane) => new Batcher(route, "checks", this.#exchangeChecks, lane));
-    this.#reservations = lanes.map((lane) => new Batcher(route, "reservations", this.#exchangeReservations, lane));
+    this.#checks = lanes.map(() => new Batcher(route, "checks", this.#exchangeChecks));
+    this.#reservations = lanes.map(() => new Batcher(route, "reservations", this.#exchangeReservations));
   }
 
   /** Decides a check, an atomic batch or a reservation, and calls `resolve` or `reject` once. */
@@ -132,12 +131,14 @@ export class Limiter {
     const pending = new PendingDecision(this.fallback, body, options, resolve, reject);
     const { ctx, idempotencyKey } = options;
     if (this.#shouldBypassCluster(checks[0]!, ctx)) return pending.onError(this.#outage?.error);
-    const isAtomic = isAtomicCheck(body);
     // In a Worker, calls never wait for each other, and may be dropped without a result.
-    if (!IS_WORKERS) pending.backlog = isAtomic || idempotencyKey !== undefined ? this.#unbatched : this.#batched;
+    if (!IS_WORKERS) pending.backlog = this.#backlog;
     const lane = pending.backlog?.add(checks) ?? LANES.ordinary;
-    if (isAtomic) void this.#sendAtomic(pending, lane);
-    else (body.ttlMs === undefined ? this.#checks : this.#reservations)[lane]!.add(pending, idempotencyKey);
+    try {
+      (body.ttlMs === undefined ? this.#checks : this.#reservations)[lane]!.add(pending, idempotencyKey);
+    } catch (error) {
+      pending.onError(error);
+    }
   }
 
   /** Waits for the background work so far, or abandons it once the cluster has acknowledged nothing for a timeout. */
@@ -150,31 +151,16 @@ export class Limiter {
     await Promise.all([this.settlements.outbox.flush(sinceMs), this.fallback.reports?.outbox.flush(sinceMs)]);
   }
 
-  async #sendAtomic(pending: PendingDecision, lane: number): Promise<void> {
-    let request: WireRequest | undefined;
-    try {
-      request = this.route.buildPost("/check/batch", pending.json, pending.options);
-      const { cluster } = this.route;
-      const isKeyGenerated = pending.options.idempotencyKey === undefined;
-      const deadlineMs = isKeyGenerated ? performance.now() + cluster.settings.timeoutMs : undefined;
-      const send = () => cluster.send(request!, lane);
-      pending.onReply(await this.#exchangeChecks(send, [pending], request, deadlineMs), request);
-    } catch (error) {
-      pending.onError(error, request);
-    }
-  }
-
   readonly #exchange = async (
     send: () => Promise<WireResponse>,
     batch: readonly PendingDecision[],
-    deadlineMs = performance.now() + this.route.cluster.settings.timeoutMs,
+    deadlineMs: number,
   ) => {
     // An outage may have started while the batch was queued. In a Worker, batches never wait, and this batch is the
     // probe.
     if (this.#isInOutage() && !IS_WORKERS) throw this.#outage?.error;
     const reply = await this.#observe(send(), deadlineMs);
-    const body = Object(reply.body);
-    this.fallback.blocks.update(batch, isAtomicCheck(batch[0]!.body) ? [body] : (body.results ?? []));
+    this.fallback.blocks.update(batch, Object(reply.body).results ?? []);
     this.fallback.cachePolicies(reply, () =>
       batch.flatMap(({ checks }, index) => ("allowed" in Object(batchItem(reply, index).body) ? checks : [])),
     );
@@ -183,14 +169,14 @@ export class Limiter {
 
   readonly #exchangeChecks: Exchange<PendingDecision> = async (send, batch, request, deadlineMs) => {
     // A caller may repeat its own key to get the decision.
-    if (deadlineMs === undefined) return this.#exchange(send, batch);
+    if (batch[0]!.options.idempotencyKey !== undefined) return this.#exchange(send, batch, deadlineMs);
     let reply: Reply | undefined;
     try {
       reply = await this.#exchange(send, batch, deadlineMs);
       return reply;
     } finally {
       const isInDoubt = (call: PendingDecision, index: number) =>
-        (reply === undefined || lacksDecision(isAtomicCheck(call.body) ? reply : batchItem(reply, index))) &&
+        (reply === undefined || lacksDecision(batchItem(reply, index))) &&
         call.checks.some((check) => this.fallback.mayBeMetered(check));
       if (request.mayBeApplied) this.#unacknowledged.addChecks(request, batch, isInDoubt, deadlineMs);
     }
@@ -198,7 +184,7 @@ export class Limiter {
 
   readonly #exchangeReservations: Exchange<PendingDecision> = async (send, batch, request, deadlineMs) => {
     // A caller may repeat its own key to get the reservation, and may already have used it.
-    if (deadlineMs === undefined) return this.#exchange(send, batch);
+    if (batch[0]!.options.idempotencyKey !== undefined) return this.#exchange(send, batch, deadlineMs);
     let isDecided = false;
     try {
       const reply = await this.#exchange(send, batch, deadlineMs);
@@ -261,10 +247,6 @@ export class Limiter {
 /** Returns true if the fallback decides the check that has this reply. A denial by the cluster is a 429 too. */
 function lacksDecision({ status, body }: Reply): boolean {
   return !("allowed" in Object(body)) && isTemporary(status, Object(body).code);
-}
-
-function isAtomicCheck(body: DecisionBody): boolean {
-  return "checks" in body && body.ttlMs === undefined;
 }
 
 const limiters = new WeakMap<BindingRoute, Limiter>();

@@ -1,7 +1,7 @@
 /** Sends concurrent calls of one kind to a batch route, and gives each call its own reply. */
 
 import { batchItem, parseReply, type Reply } from "../error.js";
-import type { BatchKind, BindingRoute } from "./cluster.js";
+import { type BatchKind, type BindingRoute, quoteKey } from "./cluster.js";
 import { BATCHES, Queue, tooManyCalls } from "./queue.js";
 import type { WireRequest, WireResponse } from "./transport.js";
 
@@ -16,31 +16,42 @@ export interface BatchItem {
   onError(error: unknown, request?: WireRequest): void;
 }
 
-/** Calls `send` for a batch, and returns the parsed response. A request with the caller's key has no `deadlineMs`. */
+/** Calls `send` for a batch, and returns the parsed response. */
 export type Exchange<Item> = (
   send: () => Promise<WireResponse>,
   items: readonly Item[],
   request: WireRequest,
-  deadlineMs: number | undefined,
+  deadlineMs: number,
 ) => Promise<Reply>;
 
 /** Each batcher has its own queue, so that a flood of one kind of call neither drops nor delays another kind. */
 export class Batcher<Item extends BatchItem = BatchItem> {
   readonly #queue: Queue<Item>;
+  /** The items that have the caller's key, each with that key as JSON. A batch has such a key for all items, or for none. */
+  readonly #keyed: Queue<readonly [Item, string]>;
 
   constructor(
     private readonly route: BindingRoute,
     private readonly kind: BatchKind,
     private readonly exchange: Exchange<Item> = (send) => send().then(parseReply),
-    private readonly lane?: number,
   ) {
-    this.#queue = new Queue(BATCHES, route.cluster.settings.timeoutMs, (...batch) => this.#send(...batch));
+    const { timeoutMs } = route.cluster.settings;
+    this.#queue = new Queue(BATCHES, timeoutMs, (...batch) => this.#send(...batch));
+    this.#keyed = new Queue(BATCHES, timeoutMs, (pairs, deadlineMs) => {
+      const items = pairs.map(([item]) => item);
+      return this.#send(items, deadlineMs, pairs.map(([, key]) => key).join(","));
+    });
   }
 
-  /** Queues an item. With the caller's key it is sent alone, because a retry must have the same body. */
+  /**
+   * Queues an item.
+   * @throws {TypeError} if the caller's key is invalid.
+   */
   add(item: Item, idempotencyKey?: string): void {
-    if (idempotencyKey !== undefined) void this.#send([item], undefined, idempotencyKey);
-    else if (!this.#queue.add(item, item.json.length)) item.onError(TOO_MANY_CALLS);
+    const key = idempotencyKey === undefined ? undefined : quoteKey(idempotencyKey);
+    const { length } = item.json;
+    const isQueued = key ? this.#keyed.add([item, key], length + key.length) : this.#queue.add(item, length);
+    if (!isQueued) item.onError(TOO_MANY_CALLS);
   }
 
   /** Like {@link add}, but returns the reply. */
@@ -48,16 +59,12 @@ export class Batcher<Item extends BatchItem = BatchItem> {
     return new Promise((onReply, onError) => this.add({ json, onReply, onError }, idempotencyKey));
   }
 
-  /** @param deadlineMs Undefined for an item that is sent alone, and so has not waited for a connection yet. */
-  async #send(items: Item[], deadlineMs?: number, idempotencyKey?: string): Promise<void> {
-    const { cluster } = this.route;
+  async #send(items: Item[], deadlineMs: number, itemKeys?: string): Promise<void> {
     let request: WireRequest | undefined;
     try {
-      const built = this.route.buildBatch(this.kind, items.map(({ json }) => json).join(","), { idempotencyKey });
+      const built = this.route.buildBatch(this.kind, items.map(({ json }) => json).join(","), { itemKeys });
       request = built;
-      const send = () =>
-        deadlineMs === undefined ? cluster.send(built, this.lane) : cluster.sendNow(built, deadlineMs);
-      const reply = await this.exchange(send, items, built, deadlineMs);
+      const reply = await this.exchange(() => this.route.cluster.sendNow(built, deadlineMs), items, built, deadlineMs);
       items.forEach((item, index) => item.onReply(batchItem(reply, index), built));
     } catch (error) {
       for (const item of items) item.onError(error, request);

@@ -4,7 +4,6 @@ import { connect, createFetch } from "#transport";
 
 import { randomBytes } from "../util/bytes.js";
 import { parseReply, type Reply } from "../error.js";
-import { LANES } from "../limits/backlog.js";
 import { FailureLog } from "../util/failure-log.js";
 import { raceAbort } from "../util/platform.js";
 import { Call, type Node } from "./failover.js";
@@ -59,7 +58,7 @@ export class Cluster {
   #members = "";
   /** The endpoints in the most recent response header `Tallykeep-Standbys`. */
   #standbys: readonly string[] = [];
-  /** One queue for each kind of request and each lane, so that a flood delays no other calls. */
+  /** One queue for each kind of request, so that a flood delays no other calls. */
   readonly #unbatched = new Map<string, Queue<(deadlineMs: number) => Promise<void>>>();
   readonly #latency = { lastMs: 0 };
   /** Index of the node to try first. This is the leader, once the leader has responded. */
@@ -93,11 +92,10 @@ export class Cluster {
   }
 
   /** Sends a request with {@link sendNow}, after waiting in a queue if too many requests are in flight. */
-  send(request: WireRequest, lane = LANES.ordinary): Promise<WireResponse> {
+  send(request: WireRequest): Promise<WireResponse> {
     // A long poll bypasses the queue, because it would delay other requests past their deadlines.
     if (request.waitMs) return this.sendNow(request, performance.now() + this.settings.timeoutMs + request.waitMs);
-    request.isFlood = lane >= LANES.someIdentifiers;
-    const key = `${request.method === "GET"} ${KIND.exec(request.path)?.[1]} ${lane}`;
+    const key = `${request.method === "GET"} ${KIND.exec(request.path)?.[1]}`;
     if (!this.#unbatched.has(key)) {
       this.#unbatched.set(key, new Queue(UNBATCHED, this.settings.timeoutMs, ([send], endMs) => send!(endMs)));
     }
@@ -218,9 +216,14 @@ export class BindingRoute {
     return { method: "POST", path: path + this.query, headers: this.buildHeaders(own), body };
   }
 
-  /** Builds the request of a batch from the comma-separated JSON of its items. */
-  buildBatch(kind: BatchKind, items: string, options?: PostOptions): WireRequest {
-    return this.buildPost(BATCH_PATHS[kind], `{"${kind}":[${items}]}`, options);
+  /** Builds the request of a batch from the comma-separated JSON of its items and, if they have their own, of their keys. */
+  buildBatch(
+    kind: BatchKind,
+    items: string,
+    options: PostOptions & { itemKeys?: string | undefined } = {},
+  ): WireRequest {
+    const keys = options.itemKeys === undefined ? "" : `,"idempotencyKeys":[${options.itemKeys}]`;
+    return this.buildPost(BATCH_PATHS[kind], `{"${kind}":[${items}]${keys}}`, options);
   }
 
   /** Sends a single GET request. See {@link Cluster.send}. */
@@ -243,7 +246,7 @@ export class BindingRoute {
 }
 
 /** Formats a key as an RFC 9651 string. For printable ASCII, its escapes are those of JSON. */
-function quoteKey(key: string): string {
+export function quoteKey(key: string): string {
   if (typeof key === "string" && /^[ -~]{1,255}$/.test(key)) return JSON.stringify(key);
   throw new TypeError("idempotencyKey must be a string of 1 to 255 printable ASCII characters");
 }

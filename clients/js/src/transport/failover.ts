@@ -154,8 +154,7 @@ export class Call {
     if (this.#request.waitMs) return node.avoidUntilMs > 0 && untried > 0 ? HEDGE_MS : Infinity;
     const leftMs = this.#options.deadlineMs - nowMs;
     const distanceMs = Math.min(2 * this.#options.latency.lastMs, DISTANCE_MS_MAX, leftMs / 4);
-    const usualMs = FAST_PATHS.test(this.#request.path) ? HEDGE_MS + distanceMs : SLOW_HEDGE_MS;
-    const delayMs = this.#request.isFlood ? Math.min(SLOW_HEDGE_MS, leftMs / 2) : usualMs;
+    const delayMs = FAST_PATHS.test(this.#request.path) ? HEDGE_MS + distanceMs : SLOW_HEDGE_MS;
     if (!this.#candidates.some((one) => one.attempt && one.node !== node)) return delayMs;
     // A whole site may be silent, so the remaining nodes share the remaining time, and the last one is still reached.
     return Math.min(delayMs, leftMs / (untried + 1));

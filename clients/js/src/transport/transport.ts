@@ -21,8 +21,6 @@ export interface WireRequest {
   readonly signal?: AbortSignal | undefined;
   /** Set once any attempt has ended without showing whether the cluster has applied the request. */
   mayBeApplied?: true;
-  /** Whether this is an unbatched call of a flooded identifier, which is hedged late. */
-  isFlood?: boolean;
   /** Whether many requests of its queue are in flight. Only such a request may have to wait for a connection. */
   isInBurst?: boolean;
 }

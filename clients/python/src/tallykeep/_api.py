@@ -121,8 +121,8 @@ class Request(Generic[Result]):
     """The calls in a ``POST /check/batch``, in the order of their results."""
     in_doubt: bool = False
     """Whether an attempt may have been applied, although it returned no result."""
-    is_flood: bool = False
-    """Marks an unbatched call of a flood, which is hedged late."""
+    has_item_keys: bool = False
+    """Whether each item of a batch has the key that its caller has chosen."""
     resend_s: float = 0.0
     """How long the request may be sent again, in addition to the client's timeout."""
     wait_s: float = 0.0
@@ -203,34 +203,34 @@ Reserved = tuple[Decision, str | None]
 """A decision, and the id of the reservation if one was made."""
 
 
-def check_batch(cache: Cache, items: list[ValidCheck], key: str | None) -> BatchRequest[Decision]:
-    """Builds a ``POST /check/batch`` of independent checks."""
-    read, body = _read_batch(items, _parse_decision, cache), b"{%s}" % _encode_checks(items)
-    return Request("/check/batch", read, body, _encode_key(key), calls=items)
+def check_batch(
+    cache: Cache, items: Sequence[ValidCheck | Atomic], keys: list[bytes] | None
+) -> BatchRequest[Decision]:
+    """Builds a ``POST /check/batch`` of independent checks and atomic batches."""
+    read = _read_batch(items, _parse_decision, cache)
+    request = _build_batch("/check/batch", read, _encode_checks(items), keys)
+    request.calls = items
+    return request
+
+
+def _build_batch(
+    path: str, read: Callable[[Response], Result], field: bytes, keys: list[bytes] | None
+) -> Request[Result]:
+    """Builds the request of a batch from the ``field`` that lists its items, and their keys."""
+    if keys is None:
+        return Request(path, read, b"{%s}" % field)
+    body = b'{%s,"idempotencyKeys":[%s]}' % (field, b",".join(keys))
+    return Request(path, read, body, has_item_keys=True)
 
 
 def check_all(checks: list[ValidCheck]) -> Atomic:
-    """Builds the body of an atomic ``POST /check/batch``."""
+    """Builds an atomic batch, which is an item of ``POST /check/batch``."""
     return Atomic(checks, b'{%s,"atomic":true}' % _encode_checks(checks))
-
-
-def check_atomically(cache: Cache, atomic: Atomic, key: str | None) -> BatchRequest[Decision]:
-    """Builds an atomic ``POST /check/batch``, which has one result."""
-
-    def read(response: Response) -> list[Decision | TallykeepError]:
-        fields = _parse_object(response)
-        decision = _read_decision(response, fields)
-        cache(_pair_results(atomic, decision), fields.get("policies") or [])
-        return [decision]
-
-    return Request("/check/batch", read, atomic.json, _encode_key(key), calls=[atomic])
 
 
 def cancel(sent: BatchRequest[Decision], positions: list[int]) -> BatchRequest[Cancellation]:
     """Builds the cancellation of some calls. It repeats the body, key and token of ``sent``."""
-    path = "/check/batch/cancel"
-    if not isinstance(sent.calls[0], Atomic):
-        path += f"?items={','.join(map(str, positions))}"
+    path = f"/check/batch/cancel?items={','.join(map(str, positions))}"
     return Request(path, _read_batch(positions, _parse_cancellation), tail=sent.tail)
 
 
@@ -258,10 +258,11 @@ def reserve(checks: ValidCheck | list[ValidCheck], ttl: Duration, on_expiry: OnE
     return Atomic([checks], body, ttl_ms, on_expiry, is_list=False)
 
 
-def reserve_batch(cache: Cache, items: list[Atomic], key: str | None) -> BatchRequest[Reserved]:
-    body = b'{"reservations":[%s]}' % b",".join([one.json for one in items])
-    read = _read_batch(items, _parse_reserved, cache)
-    return Request("/reserve/batch", read, body, _encode_key(key))
+def reserve_batch(
+    cache: Cache, items: list[Atomic], keys: list[bytes] | None
+) -> BatchRequest[Reserved]:
+    field = b'"reservations":[%s]' % b",".join([one.json for one in items])
+    return _build_batch("/reserve/batch", _read_batch(items, _parse_reserved, cache), field, keys)
 
 
 def probe(identifier: str, type: str | None) -> Request[object]:
@@ -283,16 +284,16 @@ def charge(check: ValidCheck, time_ms: Time | None) -> bytes:
     return b'%s,"time":%d}' % (check.json[:-1], validate_time("time_ms", time_ms))
 
 
-def charge_batch(charges: list[bytes], key: str | None) -> BatchRequest[Decision]:
-    body = b'{"charges":[%s]}' % b",".join(charges)
-    return Request("/charge/batch", _read_batch(charges, _parse_decision), body, _encode_key(key))
+def charge_batch(charges: list[bytes], keys: list[bytes] | None) -> BatchRequest[Decision]:
+    field = b'"charges":[%s]' % b",".join(charges)
+    return _build_batch("/charge/batch", _read_batch(charges, _parse_decision), field, keys)
 
 
-def settle_batch(items: list[Settlement], key: str | None) -> BatchRequest[str]:
+def settle_batch(items: list[Settlement]) -> BatchRequest[str]:
     """Builds a ``POST /settle/batch``, which returns the state of each reservation."""
     body = b'{"settlements":[%s]}' % b",".join([one.json for one in items])
     read = _read_batch(items, partial(_parse_text, "state"))
-    return Request("/settle/batch", read, body, _encode_key(key), settles=True)
+    return Request("/settle/batch", read, body, settles=True)
 
 
 def extend(id: str, ttl: Duration) -> Request[int]:
@@ -420,11 +421,12 @@ def list_accounts(
     return Request(path, _read_object(list_field, list), method="GET", is_read=True)
 
 
-def log_batch(bodies: list[bytes], key: str | None) -> BatchRequest[str]:
+def log_batch(bodies: list[bytes], keys: list[bytes] | None) -> BatchRequest[str]:
     """Builds a ``POST /log/batch`` of JSON entries, which returns the id of each."""
     read = _read_batch(bodies, partial(_parse_text, "id"))
-    body = b'{"entries":[%s]}' % b",".join(bodies)
-    return Request("/log/batch", read, body, _encode_key(key), is_audit=True)
+    request = _build_batch("/log/batch", read, b'"entries":[%s]' % b",".join(bodies), keys)
+    request.is_audit = True
+    return request
 
 
 def query(filters: Filter, limit: int | None, cursor: str | None) -> Request[Page]:
@@ -491,13 +493,16 @@ def parse_error(response: Response) -> TallykeepError:
     return _problem_error(response, response.status, _parse_object(response))
 
 
-def _encode_checks(checks: Sequence[ValidCheck]) -> bytes:
+def _encode_checks(checks: Sequence[ValidCheck | Atomic]) -> bytes:
     return b'"checks":[%s]' % b",".join([check.json for check in checks])
 
 
 def _encode_key(key: str | None) -> str | None:
-    if key is None:
-        return None
+    return None if key is None else encode_key(key)
+
+
+def encode_key(key: str) -> str:
+    """Validates a caller's idempotency key, and quotes it for a header or for JSON."""
     if not isinstance(key, str):
         raise type_error("idempotency_key", "a string", key)
     if not re.fullmatch("[ -~]{1,255}", key):
@@ -602,7 +607,7 @@ def _list_decided(
         if isinstance(result, Exception):
             continue
         if isinstance(item, Atomic):
-            yield from _pair_results(item, result[0])
+            yield from _pair_results(item, result if item.ttl_ms is None else result[0])
         else:
             yield item, result
 

@@ -314,8 +314,6 @@ def _hedge_s(
         return HEDGE_S if target.node.avoided_until_s and untried else math.inf
     distance_s = min(2 * latency_s, DISTANCE_S_MAX, left_s / 4)
     hedge_s = HEDGE_READ_S if request.is_read else HEDGE_S + distance_s
-    if request.is_flood:
-        hedge_s = min(HEDGE_READ_S, left_s / 2)
     # A whole site may be silent, so after the first hedged attempt, the remaining nodes share the
     # remaining time, and the last one is still reached.
     return min(hedge_s, left_s / (untried + 1)) if in_flight > 1 else hedge_s

@@ -67,7 +67,7 @@ async def send_settlements(
     """Returns the outcome of each settlement. The commit of a block whose cost is rejected is
     changed in place and sent again, so a later resend is also one without the rejected part.
     """
-    results: list[str | Exception] = await execute(_api.settle_batch(batch, None), deadline_s)
+    results: list[str | Exception] = await execute(_api.settle_batch(batch), deadline_s)
     again = []
     for index, (settlement, result) in enumerate(zip(batch, results, strict=True)):
         if settlement.drop_rejected_cost(result):

@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 
 from . import _api, _batches, _clock, _loop, _reports
 from ._api import Atomic, BatchRequest, Request, Reserved, Result, Settlement
-from ._backlog import LANES, ORDINARY, SOME_IDENTIFIERS, Backlog
+from ._backlog import LANES, ORDINARY, Backlog
 from ._batches import Batches, copy_error
 from ._checks import ValidCheck, log_invalid_cost
 from ._fallback import Fallback, Held, deny, read_clock
@@ -35,7 +35,7 @@ from ._waiting import Decided, WaitQueue, wait_for_turn, wake
 from .errors import OutageError, RequestError, TallykeepError
 from .results import Decision
 
-# Maximum number of unbatched requests in flight, for each kind and lane. Further requests wait.
+# Maximum number of unbatched requests in flight, for each kind. Further requests wait.
 IN_FLIGHT_MAX = 32
 # How long checks bypass the cluster after a request got no decision.
 OUTAGE_S = 5.0
@@ -51,11 +51,12 @@ class _LoopState:
         decide, execute = session._decide_checks, session.execute
         check, reserve = partial(_api.check_batch, cache), partial(_api.reserve_batch, cache)
         self.nodes = Nodes(session.settings, loop)
-        self.checks = [Batches(check, decide, timeout_s, loop) for _ in LANES]
+        self.checks = [
+            Batches[ValidCheck | Atomic, Decision](check, decide, timeout_s, loop) for _ in LANES
+        ]
         release = session._release_unclaimed
         self.reservations = [
-            Batches(reserve, partial(session._reserve, lane), timeout_s, loop, release)
-            for lane in LANES
+            Batches(reserve, session._reserve, timeout_s, loop, release) for _ in LANES
         ]
         settle = partial(send_settlements, execute, session._wake_waiting)
         self.settlements = Batches[Settlement, str](
@@ -66,8 +67,7 @@ class _LoopState:
         self.slots = defaultdict[object, asyncio.Semaphore](
             lambda: asyncio.Semaphore(IN_FLIGHT_MAX)
         )
-        self.batched = Backlog(_batches.IN_FLIGHT_MAX * _batches.ITEMS_MAX)
-        self.unbatched = Backlog(IN_FLIGHT_MAX)
+        self.backlog = Backlog(_batches.IN_FLIGHT_MAX * _batches.ITEMS_MAX)
         self.wait_queues = WeakValueDictionary[object, WaitQueue]()
         self.probe: asyncio.Task[None] | None = None
         self.pid = os.getpid()
@@ -131,31 +131,27 @@ class Session:
             raise
 
     async def check(self, check: ValidCheck, key: str | None) -> Decision:
-        """Decides a check. It is sent in a batch, unless the caller passed an idempotency key."""
+        """Decides a check, in a batch."""
         state = self._loop_state()
         if check.cost is None:
             log_invalid_cost([check], check.problem)
             return deny("rate_limited")
         if self._outage is not None and (outage := await self._current_outage(state, check)):
             return self._to_decision(check, outage)
-        backlog = state.batched if key is None else state.unbatched
-        lane = backlog.add([check])
+        lane = state.backlog.add([check])
         try:
-            if key is None:
-                return self._to_decision(
-                    check, await state.checks[lane].add(check, len(check.json))
-                )
-            request = _api.check_batch(self.fallback.cache_policies, [check], key)
-            return await self._check_alone(check, request, None, lane)
+            outcome = await state.checks[lane].add(check, len(check.json), key)
+            return self._to_decision(check, outcome)
         finally:
-            backlog.remove([check])
+            state.backlog.remove([check])
 
     def check_blocking(self, check: ValidCheck, key: str | None) -> Decision:
         """The blocking version of :meth:`check`. If no other check is pending, the calling thread
         sends it directly, because a round trip to the loop's thread would double its CPU time.
         """
         state = self._loop_state(loop := _loop.start())
-        request = _api.check_batch(self.fallback.cache_policies, [check], key)
+        keys = None if key is None else [_api.encode_key(key).encode()]
+        request = _api.check_batch(self.fallback.cache_policies, [check], keys)
         deadline_s = _clock.monotonic() + self.timeout_s
         is_idle = state.checks[ORDINARY].is_idle()
         is_plain = check.cost is not None and self._outage is None and is_idle
@@ -169,18 +165,14 @@ class Session:
             self._decided_s = _clock.monotonic()
             return self._to_decision(check, request.read(response)[0])
         if request.failed is not None:
-            return _loop.run(self._check_alone(check, request, deadline_s, ORDINARY))
+            return _loop.run(self._check_alone(check, request, deadline_s))
         return _loop.run(self.check(check, key))
 
     async def _check_alone(
-        self,
-        check: ValidCheck,
-        request: BatchRequest[Decision],
-        deadline_s: float | None,
-        lane: int,
+        self, check: ValidCheck, request: BatchRequest[Decision], deadline_s: float
     ) -> Decision:
         try:
-            results = await self._decide_checks(request, deadline_s, lane)
+            results = await self._decide_checks(request, deadline_s)
         except TallykeepError as error:
             results = [error]
         return self._to_decision(check, results[0])
@@ -197,20 +189,15 @@ class Session:
             return deny("rate_limited", len(checks)), None
         if self._outage is not None and (outage := await self._current_outage(state, checks[0])):
             return self.fallback.decide(checks, atomic.ttl_ms, outage)
-        backlog = state.batched if key is None and atomic.ttl_ms is not None else state.unbatched
-        lane = backlog.add(checks)
+        lane = state.backlog.add(checks)
         try:
             if atomic.ttl_ms is not None:
                 return await state.reservations[lane].call(atomic, len(atomic.json), key)
-            request = _api.check_atomically(self.fallback.cache_policies, atomic, key)
-            (result,) = await self._decide_checks(request, None, lane)
-            if isinstance(result, Exception):
-                raise result
-            return result, None
+            return await state.checks[lane].call(atomic, len(atomic.json), key), None
         except TallykeepError as error:
             return self._decide_after_error(error, checks, atomic.ttl_ms, atomic.on_expiry)
         finally:
-            backlog.remove(checks)
+            state.backlog.remove(checks)
 
     async def wait_for_turn(
         self,
@@ -252,11 +239,11 @@ class Session:
         return await self.execute(_api.renew(reserved))
 
     async def charge(self, charge: bytes, key: str | None) -> Decision:
-        """Counts a charge, in a batch unless it has an idempotency key."""
+        """Counts a charge, in a batch."""
         return await self._loop_state().charges.call(charge, len(charge), key)
 
     async def log(self, entry: bytes, key: str | None) -> str:
-        """Logs an entry, in a batch unless it has an idempotency key, and returns its id."""
+        """Logs an entry, in a batch, and returns its id."""
         return await self._loop_state().entries.call(entry, len(entry), key)
 
     def _loop_state(self, loop: asyncio.AbstractEventLoop | None = None) -> _LoopState:
@@ -273,9 +260,7 @@ class Session:
             raise RuntimeError("after a fork, the child needs a new event loop")
         return state
 
-    async def _send(
-        self, request: Request[Any], deadline_s: float | None, lane: int = ORDINARY
-    ) -> Response:
+    async def _send(self, request: Request[Any], deadline_s: float | None) -> Response:
         """Sends a request. Without a deadline it is unbatched, and first waits for a slot."""
         state = self._loop_state()
         if deadline_s is not None:
@@ -284,23 +269,20 @@ class Session:
         if request.wait_s > 0:
             # A long poll takes no slot, because it would delay other requests past their deadlines.
             return await state.nodes.send(request, deadline_s + request.wait_s)
-        request.is_flood = lane >= SOME_IDENTIFIERS
         # Each kind has its own slots, so that a flood delays no other calls. While all nodes are
         # down, only a request that `settles` keeps its slot, and others must still fail at once.
         route = request.path.partition("?")[0].split("/")[1]
         # The wait needs no timer, because the requests in flight have earlier deadlines.
-        async with state.slots[request.method, route, request.settles, lane]:
+        async with state.slots[request.method, route, request.settles]:
             return await state.nodes.send(request, deadline_s)
 
-    async def _decide(
-        self, request: Request[Result], deadline_s: float | None, lane: int = ORDINARY
-    ) -> Result:
+    async def _decide(self, request: Request[Result], deadline_s: float) -> Result:
         """Like :meth:`execute`, but a failure starts an outage, unless the cluster has decided
         something since the call was made.
         """
-        made_s = _clock.monotonic() if deadline_s is None else deadline_s - self.timeout_s
+        made_s = deadline_s - self.timeout_s
         try:
-            response = await self._send(request, deadline_s, lane)
+            response = await self._send(request, deadline_s)
         except OutageError as error:
             if self._decided_s <= made_s and error.code != "too_many_calls":
                 self._outage, self._outage_until_s = (
@@ -315,16 +297,16 @@ class Session:
         return request.read(response)
 
     async def _decide_checks(
-        self, request: BatchRequest[Decision], deadline_s: float | None, lane: int = ORDINARY
+        self, request: BatchRequest[Decision], deadline_s: float
     ) -> list[Decision | TallykeepError]:
         """Like :meth:`_decide`, but cancels the checks without a decision that may be billed."""
-        made_s = _clock.monotonic() if deadline_s is None else deadline_s - self.timeout_s
+        made_s = deadline_s - self.timeout_s
         try:
-            results = await self._decide(request, deadline_s, lane)
+            results = await self._decide(request, deadline_s)
         except OutageError as error:
             results = [error] * len(request.calls)
         # A caller who has chosen the key may repeat it to get the decision.
-        if request.key is None and any(map(is_in_doubt, results)):
+        if not request.has_item_keys and any(map(is_in_doubt, results)):
             self._cancel_checks(request, results, made_s)
         return results
 
@@ -347,13 +329,12 @@ class Session:
             self.reports.undo(_api.cancel(request, [*cancelled]), [*cancelled.values()], end_s)
 
     async def _reserve(
-        self, lane: int, request: BatchRequest[Reserved], deadline_s: float | None
+        self, request: BatchRequest[Reserved], deadline_s: float
     ) -> Sequence[Reserved | Exception]:
         """Like :meth:`_decide`, but releases what a batch without a decision may have reserved."""
-        # Only a request with the caller's key has no deadline. The caller may repeat that key to
-        # get the reservation, and may already have used it.
-        if deadline_s is None:
-            return await self._decide(request, None, lane)
+        # A caller may repeat its own key to get the reservation, and may already have used it.
+        if request.has_item_keys:
+            return await self._decide(request, deadline_s)
         try:
             results = await self._decide(request, deadline_s)
         except OutageError as error:

@@ -28,7 +28,7 @@ pub(crate) fn may_be_billed(local: &FallbackLimiter, item: &Value) -> bool {
     })
 }
 
-/// Turns a batch of `count` checks into the cancellation of those at `positions`. An atomic batch counts as one.
+/// Turns a batch of `count` checks into the cancellation of those at `positions`.
 pub(crate) fn build_request(batch: Request, positions: &[usize], count: usize) -> Request {
     let path = batch.path.replacen("/check/batch", "/check/batch/cancel", 1);
     let items = Vec::from_iter(positions.iter().map(usize::to_string)).join(",");

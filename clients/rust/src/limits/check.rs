@@ -110,7 +110,7 @@ impl<'a> Group<'a> {
         Ok(Self { expiry: Some((api::ttl_ms(ttl)?, on_expiry)), ..self })
     }
 
-    /// Serializes the group as an item of a batch or, for a list that reserves nothing, as a whole atomic batch.
+    /// Serializes the group as an item of a batch.
     pub(crate) fn to_json(&self) -> Vec<u8> {
         let (mut body, (ttl_ms, on_expiry)) = match (self.is_list, self.expiry) {
             (false, None) => {

@@ -284,7 +284,7 @@ impl Settlement {
         // The runtime may shut down while the request is in flight.
         let was_in_doubt = std::mem::replace(&mut self.may_be_billed, true);
         let item = json(&self.to_item());
-        let outcome = calls.send_batched(Kind::Settlements, Lane::Ordinary, item).await;
+        let outcome = calls.send_batched(Kind::Settlements, Lane::Ordinary, item, None).await;
         let rejection = outcome.as_ref().ok().filter(|one| one.response.status == 400);
         let unknown = rejection.map(|one| one.response.unknown_limits()).unwrap_or_default();
         let mut result = outcome.and_then(|outcome| outcome.response.error_for_status());

@@ -68,7 +68,7 @@ impl SentRequest {
         error: Error,
     ) -> Vec<Error> {
         // The key belongs to the whole batch, so it cannot be used to retry a single call.
-        let mut errors = vec![error.without_key(); items.len()];
+        let mut errors = vec![error.with_key(None); items.len()];
         let (mut positions, mut pending) = (Vec::new(), Vec::new());
         for (position, item) in items.iter().enumerate() {
             let call = UnacknowledgedCall::new(kind, item, errors[position].clone());
@@ -97,7 +97,9 @@ impl SentRequest {
         let response = calls.resend(transport, &request, Some(end), &mut false, || ()).await;
         let may_key_be_expired = Instant::now() >= end || SystemTime::now() >= end_time;
         let outcomes = response
-            .and_then(|response| batch::split(&calls, kind, &response, pending.len()))
+            .and_then(|response| {
+                batch::split(&calls, kind == Kind::Reservations, &response, pending.len())
+            })
             .inspect_err(|error| log::warn!("calls without a decision were not undone: {error}"));
         for (call, outcome) in pending.into_iter().zip(outcomes.unwrap_or_default()) {
             if kind == Kind::Reservations {
@@ -113,7 +115,7 @@ impl SentRequest {
 /// shuts down. A check is logged by its caller, which knows what the fallback has decided.
 struct UnacknowledgedCall {
     kind: Kind,
-    /// The item of a batch, or a whole atomic batch.
+    /// The item of a batch.
     item: Value,
     error: Error,
     undone: watch::Sender<bool>,

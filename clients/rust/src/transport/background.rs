@@ -19,7 +19,8 @@ type Parse<T> = fn(&Response) -> Result<T>;
 impl PendingItem {
     /// Sends the item, and returns its result once it is acknowledged.
     pub(crate) async fn send<T>(mut self, calls: Arc<Calls>, parse: Parse<T>) -> Option<T> {
-        let outcome = calls.send_batched(self.0, Lane::Ordinary, self.1.as_ref()?.to_vec()).await;
+        let outcome =
+            calls.send_batched(self.0, Lane::Ordinary, self.1.as_ref()?.to_vec(), None).await;
         let result = outcome.and_then(|outcome| parse(&outcome.response));
         let result = result.inspect_err(|error| log::warn!("delivery failed: {error}")).ok()?;
         self.1 = None;

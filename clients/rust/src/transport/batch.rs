@@ -8,7 +8,6 @@ use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::api::Kind;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::fallback::Policies;
 use crate::limits::reservation::{Location, Reservation};
@@ -32,11 +31,21 @@ pub(crate) struct Outcome {
     pub(crate) reservation: Option<Reservation>,
 }
 
+impl Outcome {
+    /// Takes ownership of the reservation that the response names, if any.
+    pub(crate) fn own_reservation(self, calls: &Arc<Calls>) -> Self {
+        let id = self.response.reservation_id();
+        Self { reservation: id.map(|id| Reservation::new(calls, Location::Cluster(id))), ..self }
+    }
+}
+
 /// The JSON of a call, and the channel that returns its outcome to the caller.
 pub(crate) type Item = (Vec<u8>, oneshot::Sender<Result<Outcome>>);
 
 pub(crate) struct Batch {
     pub(crate) items: Vec<Item>,
+    /// The caller's idempotency key for each item. Empty if they have none: a batch does not mix both kinds.
+    pub(crate) keys: Vec<String>,
     /// The deadline of the first item. Batches are sent in order, so no item waits beyond its deadline.
     pub(crate) deadline: Instant,
     bytes: usize,
@@ -52,12 +61,20 @@ pub(crate) struct Queue {
 impl Queue {
     /// Adds an item. If this returns true, the caller must start a task that sends batches until
     /// [`Queue::pop`] returns none.
-    pub(crate) fn push(&mut self, item: Item, deadline: Instant) -> Result<bool> {
-        let bytes = item.0.len();
+    pub(crate) fn push(
+        &mut self,
+        item: Item,
+        key: Option<String>,
+        deadline: Instant,
+    ) -> Result<bool> {
+        // Each character of a key may need an escape.
+        let bytes = item.0.len() + key.as_ref().map_or(0, |key| 2 * key.len() + 3);
         let has_room =
             |last: &&mut Batch| last.items.len() < ITEMS_MAX && last.bytes + bytes <= BYTES_MAX;
-        if let Some(last) = self.waiting.back_mut().filter(has_room) {
+        let last = self.waiting.iter_mut().rfind(|batch| batch.keys.is_empty() == key.is_none());
+        if let Some(last) = last.filter(has_room) {
             last.items.push(item);
+            last.keys.extend(key);
             last.bytes += bytes;
             return Ok(false);
         }
@@ -67,7 +84,12 @@ impl Queue {
                 "too many calls are waiting for tallykeep",
             ));
         }
-        self.waiting.push_back(Batch { items: vec![item], deadline, bytes });
+        self.waiting.push_back(Batch {
+            items: vec![item],
+            keys: Vec::from_iter(key),
+            deadline,
+            bytes,
+        });
         let needs_sender = self.senders < IN_FLIGHT_MAX;
         self.senders += usize::from(needs_sender);
         Ok(needs_sender)
@@ -81,10 +103,11 @@ impl Queue {
     }
 }
 
-/// Splits the response to a batch of `count` items into one outcome per item, which owns its reservation.
+/// Splits the response to a batch of `count` items into one outcome per item. With `owns_reservations`, dropping
+/// an outcome releases its reservation.
 pub(crate) fn split(
     calls: &Arc<Calls>,
-    kind: Kind,
+    owns_reservations: bool,
     response: &Response,
     count: usize,
 ) -> Result<Vec<Outcome>> {
@@ -100,9 +123,8 @@ pub(crate) fn split(
         })?;
         let body = response.body.slice_ref(result.get().as_bytes());
         let response = Response::new(status, body);
-        let id = if kind == Kind::Reservations { response.reservation_id() } else { None };
-        let reservation = id.map(|id| Reservation::new(calls, Location::Cluster(id)));
-        Ok(Outcome { response, policies: Arc::clone(&policies), reservation })
+        let outcome = Outcome { response, policies: Arc::clone(&policies), reservation: None };
+        Ok(if owns_reservations { outcome.own_reservation(calls) } else { outcome })
     };
     results.into_iter().map(outcome).collect()
 }

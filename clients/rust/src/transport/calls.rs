@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use reqwest::Method;
 use tokio::runtime::{self, Handle};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -27,7 +27,7 @@ use crate::transport::request::{Request, json};
 use crate::transport::response::Response;
 
 /// Maximum number of unbatched requests in flight, for each [`SingleKind`]. Each needs its own connection.
-pub(crate) const SINGLES_MAX: usize = 64;
+const SINGLES_MAX: usize = 64;
 /// A queued request is not sent in its last second, or in the last fifth of a shorter timeout. Otherwise, all requests
 /// of a long queue would time out in flight, and lose their connections.
 const LEFT_MIN: Duration = Duration::from_secs(1);
@@ -35,8 +35,8 @@ const LEFT_MIN: Duration = Duration::from_secs(1);
 const RESEND_TIME: Duration = Duration::from_secs(300);
 pub(crate) const RESEND_PAUSE: Duration = Duration::from_secs(1);
 
-/// The method, the first path segment and the lane of an unbatched request.
-type SingleKind = (Method, String, Lane);
+/// The method and the first path segment of an unbatched request.
+type SingleKind = (Method, String);
 
 /// The state that all clones of a client share.
 pub(crate) struct Calls {
@@ -57,8 +57,7 @@ pub(crate) struct Calls {
     pub(crate) key_margin: Duration,
     pub(crate) token: Mutex<Option<Arc<str>>>,
     pub(crate) new_http: Box<dyn Fn() -> Result<reqwest::Client> + Send + Sync>,
-    pub(crate) batched: Backlog,
-    pub(crate) unbatched: Backlog,
+    pub(crate) backlog: Backlog,
     pub(crate) outage: Mutex<Outage>,
     pub(crate) wait_queues: WaitQueues,
     pub(crate) sessions: Mutex<Vec<Arc<Session>>>,
@@ -83,7 +82,7 @@ pub(crate) struct Session {
 impl Session {
     fn find_slots(&self, request: &Request) -> Arc<Semaphore> {
         let route = request.path.split(['/', '?']).nth(1).unwrap_or_default();
-        let kind = (request.method.clone(), route.to_owned(), request.lane);
+        let kind = (request.method.clone(), route.to_owned());
         let create = || Arc::new(Semaphore::new(SINGLES_MAX));
         Arc::clone(lock(&self.singles).entry(kind).or_insert_with(create))
     }
@@ -139,39 +138,12 @@ impl Calls {
         node: Option<usize>,
     ) -> Result<Response> {
         let deadline = Instant::now() + self.timeout + request.wait;
-        let (_slot, transport) = self.wait_for_slot(request, deadline).await?;
-        let Some(node) = node else { return self.send(&transport, request, deadline).await };
-        self.nodes.send_to(node, &transport, request, deadline).await
-    }
-
-    /// Sends an atomic batch with a generated key, and cancels it if the fallback must decide it.
-    pub(crate) async fn send_atomic(self: &Arc<Self>, request: Request) -> Result<Response> {
-        let deadline = Instant::now() + self.timeout;
-        let (_slot, transport) = self.wait_for_slot(&request, deadline).await?;
-        let sent = SentRequest::new(transport, request);
-        match self.send(&sent.transport, &sent.request, deadline).await {
-            Err(error) if self.is_check_in_doubt(&error) => {
-                let body = sent.request.body.as_deref().unwrap_or_default().to_vec();
-                Err(sent.undo(self, Kind::Checks, &[body], error).remove(0))
-            }
-            response => response,
-        }
-    }
-
-    async fn wait_for_slot(
-        &self,
-        request: &Request,
-        deadline: Instant,
-    ) -> Result<(OwnedSemaphorePermit, Transport)> {
         let session = self.session()?;
         let slot = timeout_at(deadline, session.find_slots(request).acquire_owned()).await;
-        let slot = slot.map_err(|_| Error::unsent())?.expect("the semaphore is never closed");
-        Ok((slot, self.transport(&session, self.timeout)))
-    }
-
-    /// Without a fallback, the caller gets the error, and decides what it means.
-    fn is_check_in_doubt(&self, error: &Error) -> bool {
-        error.may_be_applied() && self.local.fallback != Fallback::Fail
+        let _slot = slot.map_err(|_| Error::unsent())?.expect("the semaphore is never closed");
+        let transport = self.transport(&session, self.timeout);
+        let Some(node) = node else { return self.send(&transport, request, deadline).await };
+        self.nodes.send_to(node, &transport, request, deadline).await
     }
 
     /// Starts a task that a flush waits for.
@@ -193,15 +165,24 @@ impl Calls {
         kind: Kind,
         lane: Lane,
         item: Vec<u8>,
+        key: Option<String>,
     ) -> Result<Outcome> {
         let session = self.session()?;
         let (sender, receiver) = oneshot::channel();
         let is_resent = matches!(kind, Kind::BackgroundEntries);
         let deadline = Instant::now() + if is_resent { RESEND_TIME } else { self.timeout };
-        if lock(&session.queues[kind as usize][lane as usize]).push((item, sender), deadline)? {
+        // If this future is dropped, such a reservation is left for the caller's retry.
+        let is_keyed_reservation = kind == Kind::Reservations && key.is_some();
+        if lock(&session.queues[kind as usize][lane as usize]).push(
+            (item, sender),
+            key,
+            deadline,
+        )? {
             tokio::spawn(Arc::clone(self).send_batches(session, kind, lane));
         }
-        receiver.await.unwrap_or_else(|_| Err(Error::unsent().with_unknown_outcome(true)))
+        let outcome =
+            receiver.await.unwrap_or_else(|_| Err(Error::unsent().with_unknown_outcome(true)))?;
+        Ok(if is_keyed_reservation { outcome.own_reservation(self) } else { outcome })
     }
 
     async fn send_batches(self: Arc<Self>, session: Arc<Session>, kind: Kind, lane: Lane) {
@@ -216,15 +197,23 @@ impl Calls {
     }
 
     async fn send_batch(self: &Arc<Self>, session: &Session, kind: Kind, batch: Batch) {
-        let awaited = batch.items.into_iter().filter(|(_, caller)| !caller.is_closed());
-        let (items, callers): (Vec<_>, Vec<_>) = awaited.unzip();
+        let (mut items, mut callers, mut keys) = (Vec::new(), Vec::new(), Vec::new());
+        let mut all_keys = batch.keys.into_iter();
+        for (item, caller) in batch.items {
+            let key = all_keys.next();
+            if !caller.is_closed() {
+                items.push(item);
+                callers.push(caller);
+                keys.extend(key);
+            }
+        }
         if items.is_empty() {
             return;
         }
         // A reservation whose caller goes away must still be released.
         let _pending = (kind == Kind::Reservations).then(|| self.deliveries.subscribe());
         let transport = self.transport(session, self.timeout);
-        let sent = SentRequest::new(transport, self.api.batch(kind, &items));
+        let sent = SentRequest::new(transport, self.api.batch(kind, &items, &keys));
         let request = &sent.request;
         let resent = self.transport(session, RESEND_TIME);
         let response = match kind {
@@ -248,12 +237,16 @@ impl Calls {
         let reveals_key =
             self.local.fallback == Fallback::Fail && items.len() == 1 && !callers[0].is_closed();
         let must_undo = |error: &Error| match kind {
+            _ if !keys.is_empty() => false,
             Kind::Reservations => error.may_be_applied() && !reveals_key,
-            Kind::Checks => self.is_check_in_doubt(error),
+            // Without a fallback, the caller gets the error, and decides what it means.
+            Kind::Checks => error.may_be_applied() && self.local.fallback != Fallback::Fail,
             _ => false,
         };
-        let outcomes = match response.and_then(|it| batch::split(self, kind, &it, items.len())) {
-            Ok(outcomes) if kind == Kind::Reservations => {
+        let owns_reservations = kind == Kind::Reservations && keys.is_empty();
+        let split = |response| batch::split(self, owns_reservations, &response, items.len());
+        let outcomes = match response.and_then(split) {
+            Ok(outcomes) if owns_reservations => {
                 let pairs = items.iter().zip(outcomes);
                 pairs
                     .map(|(item, outcome)| unacknowledged::release_expired(self, item, outcome))
@@ -263,9 +256,12 @@ impl Calls {
             Err(error) if must_undo(&error) => {
                 sent.undo(self, kind, &items, error).into_iter().map(Err).collect()
             }
+            Err(error) if !keys.is_empty() => {
+                keys.iter().map(|key| Err(error.clone().with_key(Some(key)))).collect()
+            }
             Err(error) => {
                 // The key belongs to the whole batch, so it cannot be used to retry a single call.
-                let error = if items.len() == 1 { error } else { error.without_key() };
+                let error = if items.len() == 1 { error } else { error.with_key(None) };
                 items.iter().map(|_| Err(error.clone())).collect()
             }
         };
@@ -359,7 +355,7 @@ impl Calls {
             drop(outage);
             let calls = Arc::clone(self);
             let transport = self.transport(&*self.session()?, self.timeout);
-            let request = self.api.batch(Kind::Checks, &[json(&check.clone().cost(0))]);
+            let request = self.api.batch(Kind::Checks, &[json(&check.clone().cost(0))], &[]);
             tokio::spawn(async move {
                 // `send` records the result in `outage`.
                 let _ = calls.send(&transport, &request, deadline).await;

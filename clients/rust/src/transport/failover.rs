@@ -12,7 +12,6 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::builder::parse_endpoint;
 use crate::error::{Error, ErrorKind, Result};
-use crate::limits::backlog::Lane;
 use crate::lock;
 use crate::transport::node::{Failure, Retry, Transport};
 use crate::transport::request::{Hedge, Request};
@@ -193,10 +192,6 @@ impl Nodes {
             Hedge::Never => return left,
             // A slow or frozen standby must not delay the retries at the voters.
             _ if current.is_standby => return Duration::ZERO,
-            // Hedging soon would multiply a flood.
-            Hedge::Soon if request.lane >= Lane::SomeIdentifiers => {
-                self.late_hedge_delay.min(left / 2)
-            }
             Hedge::Soon => HEDGE_DELAY + (*lock(&self.latency) * 2).min(DISTANCE_MAX).min(left / 4),
             Hedge::Late if request.wait.is_zero() => self.late_hedge_delay,
             // A long poll does not rely on a node that has failed. Otherwise, polls would alternate between two silent

@@ -9,8 +9,6 @@ use reqwest::Method;
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::limits::backlog::Lane;
-
 /// All characters but the unreserved ones of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
@@ -38,7 +36,6 @@ pub struct Request {
     /// The revision in `If-Match`.
     pub(crate) revision: Option<u64>,
     pub(crate) hedge: Hedge,
-    pub(crate) lane: Lane,
     /// How long a node may hold a long poll. It extends the timeout.
     pub(crate) wait: Duration,
     /// Whether the request continues while no node accepts a connection.
@@ -94,7 +91,6 @@ impl Request {
             has_own_key: false,
             revision: None,
             hedge: Hedge::Late,
-            lane: Lane::Ordinary,
             wait: Duration::ZERO,
             wait_for_ready: false,
             asks_for_decision: false,

@@ -133,11 +133,6 @@ impl Response {
         }
     }
 
-    /// Returns the policies that the response to an atomic batch lists, whatever its status.
-    pub(crate) fn policies(&self) -> Policies {
-        self.parse_body::<Results<IgnoredAny>>().map(|body| body.policies).unwrap_or_default()
-    }
-
     /// Returns an error unless the response's status is 200.
     pub fn error_for_status(&self) -> Result<()> {
         let status = self.status;

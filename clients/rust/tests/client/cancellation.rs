@@ -18,7 +18,6 @@ const NO_RETRY: &str = "retry-after: 3600\r\n";
 pub(crate) fn cancel(request: &ReceivedRequest, result: Value) -> Reply {
     let count = match request.path.split_once("items=") {
         Some((_, items)) => items.split("%2C").count(),
-        None if request.body.contains(r#""atomic":true"#) => 1,
         None => request.checks().len(),
     };
     Reply::Complete(200, String::new(), json!({"results": vec![result; count]}).to_string())

@@ -477,8 +477,10 @@ async fn transmission_and_proxy_errors_are_retried_but_rate_limit_denials_are_no
         );
         assert_eq!(keys(&node).len(), 1);
     }
-    let full =
-        node(move |_, _| whole(429, r#"{"allowed":false,"remaining":0,"resetTime":1}"#)).await;
+    let full = node(move |_, _| {
+        whole(200, r#"{"results":[{"status":429,"allowed":false,"remaining":0,"resetTime":1}]}"#)
+    })
+    .await;
     let checks = [Check::new("a", None).limits(LIMIT)];
     let decision = client(&[&full.endpoint], LONG).check_all(&checks).await.unwrap();
     assert!(decision.counted && full.requests().len() == 1);
@@ -513,13 +515,11 @@ async fn explicit_idempotency_key_is_sent_with_writes_but_not_queries() {
     assert_eq!(client.log(&NewEntry::new("t", "a")).await.unwrap(), "i");
     assert_eq!(client.query(&Query::default()).await.unwrap().cursor.as_deref(), Some("c"));
     let requests = healthy.requests();
-    let sent: Vec<_> =
-        requests.iter().map(|request| (request.path.as_str(), request.key())).collect();
-    let key = Some("\"order-17\"");
-    assert_eq!(
-        sent,
-        [("/check/batch", key), ("/reset", key), ("/log/batch", key), ("/query", None)]
-    );
+    let [check, reset, entry, query] = &requests[..] else { panic!("four requests") };
+    assert_eq!((reset.key(), query.key()), (Some("\"order-17\""), None));
+    for batch in [check, entry] {
+        assert_eq!(batch.items("idempotencyKeys"), ["order-17"]);
+    }
 }
 
 #[tokio::test]

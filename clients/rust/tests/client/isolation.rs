@@ -29,11 +29,11 @@ async fn start(timeout_s: u64) -> (FakeNode, Client) {
 #[tokio::test]
 async fn flood_of_atomic_checks_delays_no_other_call() {
     let (node, client) = start(600).await;
-    for _ in 0..200 {
+    for _ in 0..9_000 {
         let client = client.clone();
         tokio::spawn(async move { client.check_all(&[login("attacker")]).await });
     }
-    wait_for("the flood is in flight", async || node.requests().len() >= 64).await;
+    wait_for("the flood is in flight", async || node.requests().len() >= 5).await;
     let others = async {
         client.grant("customer", "api", "payment", ("calls", 1), None).await.unwrap();
         client.change_terms("customer", "api", json!({"plan": "pro"})).await.unwrap();

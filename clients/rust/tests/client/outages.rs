@@ -97,16 +97,15 @@ async fn only_one_call_times_out_after_idle_connections_are_silently_dropped() {
         }
         let builder = Client::builder(nodes.iter().map(|node| &node.endpoint));
         let client = builder.timeout(Duration::from_secs(2)).build().unwrap();
-        let check = async |key: usize| {
-            let keyed = client.with_idempotency_key(&key.to_string()).unwrap();
-            keyed.check(Check::new("a", "login").limits(Limit::new(1, 1))).await.unwrap().counted
-        };
+        // Refunds are not batched, so a burst opens several connections.
+        let refund = async |_| client.refund("a", "login", 1, None).await.unwrap();
         // No node claims to be the leader, so each burst goes to the next one.
         for _ in 0..count {
-            join_all((0..8).map(&check)).await;
+            join_all((0..8).map(&refund)).await;
         }
         is_dropped.store(true, Ordering::SeqCst);
-        assert!(!check(0).await);
+        let check = Check::new("a", "login").limits(Limit::new(1, 1));
+        assert!(!client.check(check).await.unwrap().counted);
         // A refund has no fallback, so it fails if it uses another dead connection.
         client.refund("a", "login", 1, None).await.unwrap();
     }

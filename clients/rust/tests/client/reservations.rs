@@ -186,7 +186,22 @@ async fn reservation_is_released_if_the_caller_cancels_before_receiving_it() {
 }
 
 #[tokio::test]
-async fn concurrent_billing_calls_without_an_explicit_idempotency_key_are_batched() {
+async fn cancelled_reservation_with_an_idempotency_key_is_kept_for_the_retry() {
+    let (node, client) = start(|_, _| None).await;
+    let keyed = client.with_idempotency_key("order-17").unwrap();
+    let other = client.with_idempotency_key("order-18").unwrap();
+    {
+        let mut call = pin!(reserve(&keyed, "unread", 1));
+        assert!((&mut call).now_or_never().is_none());
+        // This call shares a batch with `call`, so the node grants both reservations.
+        reserve(&other, "kept", 1).await.into_id().unwrap();
+    }
+    assert_eq!(node.requests()[0].items("reservations").len(), 2);
+    assert_eq!(read_settlements(&node, &client).await, [] as [Value; 0]);
+}
+
+#[tokio::test]
+async fn concurrent_billing_calls_are_batched_apart_from_those_with_idempotency_keys() {
     let (node, client) = start(|_, _| None).await;
     let ids: Vec<_> = (0..20).map(|number| number.to_string()).collect();
     let reservations = join_all(ids.iter().map(|id| reserve(&client, id, 1))).await;
@@ -204,7 +219,7 @@ async fn concurrent_billing_calls_without_an_explicit_idempotency_key_are_batche
     assert_eq!((requests[0].items("reservations").len(), requests[0].key().is_some()), (20, true));
     assert_eq!((requests[1].items("settlements").len(), requests[1].key()), (20, None));
     for one in &requests[2..] {
-        let is_keyed = one.key() == Some("\"order-17\"");
+        let is_keyed = one.body.ends_with(r#""idempotencyKeys":["order-17"]}"#);
         assert_eq!(one.items("charges").len(), if is_keyed { 1 } else { 3 });
     }
 }
