@@ -1,6 +1,7 @@
 """Compares this build with other builds."""
 
 import contextlib
+import json
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -9,7 +10,7 @@ import arrivals
 import reports
 from customers import ACTIVE, CALLERS, METERED, WITHOUT_TERMS, create_policy, sign_up
 from load import IDENTIFIERS, Load, compare, wrk
-from scenarios import Testbed, grant_credits
+from scenarios import BATCHES, Testbed, grant_credits
 from summary import format_ratios
 from tallykeep_testing.machine import first_line
 from tallykeep_testing.run import say
@@ -101,8 +102,35 @@ def terms(testbed, nodes, library):
     yield unmetered("checks without terms, always new", identifiers=ALWAYS_NEW)
 
 
+def writes(testbed, nodes, library):
+    """Yields a load for each kind of write, so that a gain for one cannot hide a loss for another."""
+    grant_credits(nodes, IDENTIFIERS)
+    nodes.command("policy", "put", "several", "minute=1000000000/1m", "day=1000000000/day")
+    environment = {"BENCH_LIBRARY": str(library / "dist/index.js")} if library else {}
+
+    def make_load(name, client="any", check=None, **selection):
+        settings = environment | {"BENCH_CHECK": json.dumps(check)}
+        application = testbed.node(f"tallykeep-{client}", nodes.urls(), settings)
+        return Load(name, nodes, 256, partial(application.run, **selection))
+
+    limit = {"requests": 10**9, "windowMs": 60_000}
+    yield Load("`/check/batch`", nodes, BATCHES, wrk(list(nodes.http.values()), "batch"))
+    for algorithm in ("sliding-window", "token-bucket"):
+        yield make_load(
+            algorithm, check={"type": algorithm, "limits": limit | {"algorithm": algorithm}}
+        )
+    yield make_load("denials", check={"type": "full", "limits": {"requests": 1, "period": "year"}})
+    several = {"type": "several"}
+    yield make_load("several limits, long identifiers", check=several, suffix="é" * 100)
+    yield make_load("reservations", "reserve")
+    yield make_load("entries with nested details", "log")
+    yield make_load("a million identifiers", check=several, identifiers=10**6)
+
+
 def usage(_testbed, nodes, _library):
     return reports.list_loads(nodes)
 
 
-TABLES = {table.__name__: table for table in (random_arrivals, callers, slow_syncs, terms, usage)}
+TABLES = {
+    table.__name__: table for table in (random_arrivals, callers, slow_syncs, terms, writes, usage)
+}

@@ -80,16 +80,16 @@ class Disk:
         library, file, self._delay_ns = build_shim(source, directory)
         self.environment = {"LD_PRELOAD": str(library), "CHAOS_DISK": str(file)}
 
-    def slow_down(self, load):
+    def slow_down(self, load, delay_ms=SYNC_DELAY_MS):
         """Returns a copy of `load` that runs with slow syncs."""
 
         def run(*arguments):
-            self._delay_ns[0] = SYNC_DELAY_MS * 1_000_000
+            self._delay_ns[0] = delay_ms * 1_000_000
             report = load.run(*arguments)
             self._delay_ns[0] = 0
             return report
 
-        return dataclasses.replace(load, name=f"{load.name}, syncs +{SYNC_DELAY_MS} ms", run=run)
+        return dataclasses.replace(load, name=f"{load.name}, syncs +{delay_ms} ms", run=run)
 
 
 class Application:

@@ -184,6 +184,16 @@ def credits(testbed):
     testbed.checks.append(check_balances)
 
 
+def own_keys(testbed):
+    nodes = testbed.nodes(environment=testbed.disk.environment)
+    grant_credits(nodes, IDENTIFIERS)
+    for language, start in (("Node", testbed.node), ("asyncio", testbed.python)):
+        for name, client in (("debits", "debit"), ("debits with own keys", "keyed-debit")):
+            application = start(f"tallykeep-{client}", nodes.urls())
+            load = Load(f"{name}, {language}", nodes, 256, application.run)
+            yield testbed.disk.slow_down(load, delay_ms=5)
+
+
 def _post_for_customers(nodes, path, **fields):
     """Sends a request for each customer, and returns the responses."""
 
@@ -242,7 +252,7 @@ def slow_paths(testbed):
 
 SCENARIOS = {
     scenario.__name__: scenario
-    for scenario in (node, python, credits, random_arrivals, server, distant, slow_paths)
+    for scenario in (node, python, credits, own_keys, random_arrivals, server, distant, slow_paths)
 }
 
 

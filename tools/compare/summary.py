@@ -20,6 +20,7 @@ def format_tables(results):
         "node": ("From Node", _format_application),
         "python": ("From Python", _format_application),
         "credits": ("Credits", _format_credits),
+        "own_keys": ("Calls with their own idempotency keys", _format_application),
         "random_arrivals": ("Debits at random times", _format_arrivals),
         "server": ("Without our clients", _format_speed),
         "distant": (f"Nodes {ROUND_TRIP_MS} ms apart", _format_latency),

@@ -67,6 +67,27 @@ const CLIENTS = {
     return () => async (identifier) => (await tallykeep.check({ identifier, type, cost: { tokens: PRICE } })).allowed;
   },
 
+  "tallykeep-keyed-debit"() {
+    const tallykeep = new Client({ endpoints: addresses, fallback: "deny" });
+    return () => async (identifier) => {
+      const debit = { identifier, type: "plan", cost: { tokens: PRICE }, idempotencyKey: crypto.randomUUID() };
+      return (await tallykeep.check(debit)).allowed;
+    };
+  },
+
+  // BENCH_CHECK has the other fields of the check. A denial by the cluster counts as a success.
+  "tallykeep-any"() {
+    const tallykeep = new Client({ endpoints: addresses });
+    const check = JSON.parse(process.env.BENCH_CHECK);
+    return () => async (identifier) => (await tallykeep.check({ identifier, ...check })).counted;
+  },
+
+  "tallykeep-log"() {
+    const tallykeep = new Client({ endpoints: addresses });
+    const details = { order: { id: 7, items: ["é", { sku: "a-1", price: 1.5 }] }, note: "x".repeat(200) };
+    return () => (userId) => tallykeep.log({ type: "bench", action: "order", userId, details });
+  },
+
   "tallykeep-reserve"() {
     const tallykeep = new Client({ endpoints: addresses, fallback: "deny" });
     return () => async (identifier) => {

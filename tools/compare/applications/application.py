@@ -44,6 +44,16 @@ def tallykeep_asyncio():
     return check
 
 
+def tallykeep_debit(build_key=lambda: None):
+    client = tallykeep.AsyncClient(ADDRESSES, fallback="deny")
+
+    async def check(identifier):
+        key = build_key()
+        return await client.check(identifier, "plan", cost={"tokens": 7}, idempotency_key=key)
+
+    return check
+
+
 def tallykeep_two_checks():
     client = tallykeep.AsyncClient(ADDRESSES, fallback="deny")
 
@@ -109,6 +119,8 @@ def redis_asyncio_waitaof():
 CLIENTS = {
     "tallykeep": tallykeep_blocking,
     "tallykeep-asyncio": tallykeep_asyncio,
+    "tallykeep-debit": tallykeep_debit,
+    "tallykeep-keyed-debit": lambda: tallykeep_debit(lambda: random.randbytes(16).hex()),
     "tallykeep-two-checks": tallykeep_two_checks,
     "tallykeep-check-all": tallykeep_check_all,
     "tallykeep-export": tallykeep_export,
