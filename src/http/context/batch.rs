@@ -75,7 +75,7 @@ impl FromRequest<Arc<Api>> for BatchRequest {
 }
 
 impl BatchRequest {
-    /// Parses the body, and frees it. `build` converts each valid item, and is told whether the batch is atomic.
+    /// Parses the body, and frees it. `build` converts each valid item. Its last argument is true if the batch is atomic.
     ///
     /// # Errors
     /// If the body as a whole is invalid.
