@@ -690,6 +690,17 @@ impl Oracle {
         {
             return Ok(());
         }
+        let is_bucket = |limit: &Limit| limit.algorithm == Algorithm::TokenBucket;
+        let has_bucket = requests.iter().any(|request| has_limit(request, is_bucket));
+        let is_blocked = requests.iter().any(|request| {
+            request.config.is_some()
+                && self.terms(request).is_some_and(|terms| terms.blocked_until_ms.is_some())
+        });
+        // Skip blocked requests with their own bucket. Their retry time assumes the bucket's stored rate until the block
+        // ends, whereas the retry applies its own rate to all of that time.
+        if is_blocked && has_bucket {
+            return Ok(());
+        }
         let times_ms = retry.list_times_ms(retry_ms);
         for &at_ms in &times_ms {
             let result = retry.is_admitted(at_ms);
@@ -697,11 +708,9 @@ impl Oracle {
             let is_impossible = is_single && result == Err(Rejection::CostExceedsLimit);
             prop_assert!(!is_impossible, "an impossible cost has the retry time {at_ms}");
         }
-        // If reservations are open and either a token bucket or a refund is involved, the state machine only estimates
-        // the retry time. An earlier retry may then succeed.
-        let is_bucket = |limit: &Limit| limit.algorithm == Algorithm::TokenBucket;
-        let is_estimate = retry.had_reservations
-            && (self.has_refunded || requests.iter().any(|request| has_limit(request, is_bucket)));
+        // If reservations are open and a token bucket, a refund or such a block is involved, the state machine only
+        // estimates the retry time. An earlier retry may then succeed.
+        let is_estimate = retry.had_reservations && (self.has_refunded || has_bucket || is_blocked);
         // Choose an earlier time at which the request must still be denied. The retry time is exact to the millisecond
         // for a single check whose limits do not change, and otherwise to the second.
         let before_ms = match is_single && changes_ms.is_empty() {
