@@ -40,6 +40,8 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetPlan) -> ApplyResult<Outcome> {
     let old = find(&tx.rows, policy.number, name)?;
     let identifiers = old.as_ref().map_or(0, |old| old.identifiers);
     let before = old.map(|old| old.limits);
+    // The cached rules contain the plans.
+    tx.policies.get_mut().clear();
     match limits.clone() {
         unchanged if unchanged == before => {}
         None if identifiers > 0 => return Err(Rejection::PlanInUse.into()),

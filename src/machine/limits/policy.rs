@@ -13,12 +13,15 @@
 //! - Each change of a policy has its own revision, even if it restores an earlier limit. So a reader who finds the same
 //!   revision twice knows that nothing has changed in between.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::limit::Limits;
+use tallykeep_primitives::terms::Terms;
 use tallykeep_primitives::usage::Action;
 use tallykeep_primitives::{binary_layout, codec};
 
@@ -257,8 +260,45 @@ pub fn find_with_placeholder(
 /// A policy or a placeholder that a batch has read.
 pub(crate) struct CachedPolicy {
     pub(super) record: PolicyRecord,
-    /// The rule of all identifiers without terms.
-    pub(super) rule: Rc<Rule<'static>>,
+    /// The rules of the identifiers that have no terms except for a plan, by that plan.
+    rules: RefCell<BTreeMap<Option<String>, Rc<Rule<'static>>>>,
+}
+
+impl CachedPolicy {
+    /// Returns the rule of an identifier with these terms. The policy is combined with each plan only once.
+    pub(super) fn resolve_rule(
+        &self,
+        view: &dyn View,
+        record: TermsRecord,
+    ) -> io::Result<Rc<Rule<'static>>> {
+        let build = |record| Rule::new(view, self.record.clone(), record).map(Rc::new);
+        let Terms {
+            plan,
+            pending_plan: None,
+            overrides,
+            caps: None,
+            block: None,
+            billing_period: None,
+        } = &record.terms
+        else {
+            return build(record);
+        };
+        if !overrides.is_empty() {
+            return build(record);
+        }
+        let mut rules = self.rules.borrow_mut();
+        let mut rule = match rules.get(plan) {
+            Some(rule) => rule.clone(),
+            None => {
+                let rule = build(TermsRecord { terms: record.terms.clone(), updated_ms: 0 })?;
+                rules.entry(plan.clone()).or_insert(rule).clone()
+            }
+        };
+        if record.updated_ms > rule.changed_ms {
+            Rc::make_mut(&mut rule).changed_ms = record.updated_ms;
+        }
+        Ok(rule)
+    }
 }
 
 /// Returns the policy or the placeholder of a type, if there is one and it satisfies `is_wanted`. The row is read only once
@@ -274,11 +314,9 @@ pub(super) fn find_cached(
     let policy = match policies.get(type_) {
         Some(policy) => policy,
         None => {
-            let mut policy = None;
-            if let Some(record) = find_with_placeholder(&tx.rows, namespace, type_)? {
-                let rule = Rc::new(Rule::new(&tx.rows, record.clone(), TermsRecord::default())?);
-                policy = Some(Rc::new(CachedPolicy { record, rule }));
-            }
+            let record = find_with_placeholder(&tx.rows, namespace, type_)?;
+            let policy =
+                record.map(|record| Rc::new(CachedPolicy { record, rules: RefCell::default() }));
             policies.entry(type_.to_owned()).or_insert(policy)
         }
     };

@@ -120,7 +120,7 @@ impl Rule<'static> {
         Self::new(view, policy, record).map(Some)
     }
 
-    /// Loads a rule like [`Self::load`], but reads its policy only once in a batch. Identifiers without terms share a rule.
+    /// Loads a rule like [`Self::load`], but reads its policy and its plan only once in a batch.
     pub(crate) fn load_cached(
         tx: &Transaction,
         namespace: NamespaceId,
@@ -131,10 +131,7 @@ impl Rule<'static> {
         let policy = policy::find_cached(tx, namespace, type_, |record| !record.is_placeholder())?;
         let Some(policy) = policy else { return Ok(None) };
         let record = terms::find(&tx.rows, &policy.record, identifier, now_ms)?;
-        if record == TermsRecord::default() {
-            return Ok(Some(policy.rule.clone()));
-        }
-        Ok(Some(Rc::new(Self::new(&tx.rows, policy.record.clone(), record)?)))
+        policy.resolve_rule(&tx.rows, record).map(Some)
     }
 }
 
