@@ -27,7 +27,6 @@ extern crate self as tallykeep_machine;
 pub mod audit;
 pub mod cluster;
 mod command;
-mod decoded;
 mod description;
 mod encoded;
 mod error;
@@ -82,7 +81,6 @@ use cluster::quota::StorageUse;
 use cluster::session::{GroupStatus, Sessions};
 use cluster::token::TokenTotals;
 use cluster::{cancellation, clock, settings, token, version};
-use decoded::DecodedRows;
 use error::{ApplyResult, into_outcome};
 use limits::limiter::CountMode;
 use limits::reservation::Reservations;
@@ -419,13 +417,11 @@ impl Machine {
             // Flushed after each group, so that the rows do not depend on how groups are batched.
             idempotency.write_pending(&mut tx.rows);
         }
-        let Transaction { mut rows, usage, reservations, mut events, .. } = tx;
+        let Transaction { mut rows, registers, usage, reservations, mut events, .. } = tx;
         reservations.write_changes(&mut rows);
         events.extend(usage.finish_batch(&mut rows).map(Event::NearQuota));
-        let decoded = rows.take_decoded();
-        let mut writes = rows.into_writes();
+        let (mut writes, decoded) = rows.finish(&mut registers.hash, batch.at_ms);
         self.decoded = decoded;
-        self.registers.hash = extend_hash(self.registers.hash, batch.at_ms, &writes);
         writes.push(Write::Put {
             table: Table::Register,
             key: keys::MACHINE.to_vec(),
@@ -657,27 +653,4 @@ pub fn next_tick_ms(view: &dyn View, until_ms: SteadyMs) -> io::Result<Option<St
     let deadline =
         reservation::next_deadline_ms(view, &reserved, confirmed_ms)?.map(when_confirmed);
     Ok([window, task, key, deadline].into_iter().chain(shards).chain(reservations).flatten().min())
-}
-
-/// Extends the hash chain by a batch's time and writes. Each key and each value is preceded by its length.
-fn extend_hash(previous_hash: [u8; 32], at_ms: SteadyMs, writes: &[Write]) -> [u8; 32] {
-    // Hashes one buffer, because many small updates cost more than the hash itself. Most rows are shorter than 128
-    // bytes.
-    let mut hashed = Vec::with_capacity(64 + 128 * writes.len());
-    hashed.extend_from_slice(&previous_hash);
-    hashed.extend_from_slice(&at_ms.get().to_be_bytes());
-    for write in writes {
-        let (kind, table, fields): (_, _, [&[u8]; 2]) = match write {
-            Write::Put { table, key, value } => (0, table, [key, value]),
-            Write::Delete { table, key } => (1, table, [key, &[]]),
-            Write::DeleteRange { table, from, to } => (2, table, [from, to]),
-        };
-        hashed.extend_from_slice(&[kind, *table as u8]);
-        for field in fields {
-            let length = u32::try_from(field.len()).expect("a row is smaller than a frame");
-            hashed.extend_from_slice(&length.to_be_bytes());
-            hashed.extend_from_slice(field);
-        }
-    }
-    blake3::hash(&hashed).into()
 }

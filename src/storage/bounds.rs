@@ -13,6 +13,8 @@ pub const LOAD_CELLS: usize = 4096;
 pub const CELLS_DIRTY_MAX: usize = 128 * 1024;
 /// Size of the write-back cache for reservations, which take about 400 bytes each.
 pub const RESERVATION_CACHE_BYTES: usize = 1024 * 1024;
+/// Maximum number of audit entries that wait in memory for their blocks to fill: those of at least 8 busy logs.
+pub const OPEN_ENTRIES_MAX: usize = 2048;
 /// Number of limiter cells that are written from the cache to RocksDB, or added to the cache, in one step. A step takes
 /// about 0.3 ms, and blocks rate limit checks.
 pub const WRITE_BACK_CELLS: usize = 256;

@@ -212,7 +212,7 @@ pub(super) fn append(
     tx.usage.warn_near_quota(&tx.settings.quotas, object, before, after);
     let key = keys::object(object);
     head::mark_changed(tx, &key, shard, Some(entry.at_ms));
-    tx.rows.write_and_cache(Table::Object, key, record);
+    tx.rows.write_typed(Table::Object, key, record);
     Ok(true)
 }
 

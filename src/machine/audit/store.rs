@@ -140,7 +140,7 @@ fn put_row(rows: &mut Overlay, shard: u64, sequence: u64, mut entry: EntryRecord
         rows.put(Table::Text, keys::overflow_key(shard, sequence), entry.encode());
         entry.body = &[];
     }
-    rows.put(Table::Entry, keys::entry(shard, sequence), entry.encode());
+    rows.insert(Table::Entry, keys::entry(shard, sequence), entry.encode());
 }
 
 fn delete_row(rows: &mut Overlay, shard: u64, sequence: u64) -> io::Result<()> {

@@ -213,7 +213,9 @@ impl<'a> Salvage<'a> {
         let (_, effects) = machine.apply(self, batch)?;
         for write in effects.writes {
             match write {
-                Write::Put { table, key, value } => self.changes.insert((table, key), Some(value)),
+                Write::Put { table, key, value } | Write::Insert { table, key, value } => {
+                    self.changes.insert((table, key), Some(value))
+                }
                 Write::Delete { table, key } => self.changes.insert((table, key), None),
                 // These are rows of an expired log, which are no longer referenced.
                 Write::DeleteRange { .. } => None,

@@ -3,7 +3,7 @@
 //! RocksDB keeps every version of a row until a flush sorts them and discards all but the last. A cell gets a new
 //! version with every check that it admits, a reservation gets its last version soon after its first, and a few small
 //! tables change with every log entry. So only the newest version of these rows is kept, in memory, and it is written
-//! to RocksDB when necessary (*write-back*). Until then the row is *dirty*.
+//! to RocksDB when necessary (*write-back*). Until then the row is *dirty*, as are the [newest entries](super::open_blocks).
 //!
 //! The state on disk must be the state after some log entry, so RocksDB must not flush while rows are dirty. RocksDB
 //! never reaches its own flush limits, and closing it does not flush. Before a flush, or a call that flushes, the
@@ -26,6 +26,7 @@ use tallykeep_machine::{Effects, Row, Table, Write, keys};
 
 use super::StateOptions;
 use super::db::{Batch, Direction, FlushUrgency, StateDb, StatePosition};
+use super::open_blocks::{EntryKey, OpenBlocks};
 use super::resident::ResidentTable;
 use super::terms::{TermsCache, is_terms};
 use super::write_back::RowCache;
@@ -42,6 +43,7 @@ pub(crate) struct CurrentState {
     /// One in-memory copy for each table in [`RESIDENTS`], in the same order.
     residents: [ResidentTable; RESIDENTS.len()],
     terms: TermsCache,
+    open_blocks: OpenBlocks,
     marks: StatePosition,
     /// Whether RocksDB is up to date: it stores the last applied log index, and is not marked as missing cached writes.
     is_marked: bool,
@@ -116,6 +118,7 @@ impl CurrentState {
             cached: [cell_cache_bytes, RESERVATION_CACHE_BYTES].map(RowCache::new),
             residents,
             terms: TermsCache::new(options.terms_cache_bytes()),
+            open_blocks: OpenBlocks::default(),
             marks,
             is_marked: true,
             is_partial: false,
@@ -128,6 +131,10 @@ impl CurrentState {
 
     pub(crate) fn db(&self) -> &Arc<StateDb> {
         &self.db
+    }
+
+    pub(crate) fn open_blocks(&self) -> &OpenBlocks {
+        &self.open_blocks
     }
 
     pub(crate) fn position(&self) -> &StatePosition {
@@ -149,7 +156,11 @@ impl CurrentState {
         if let Some(slot) = resident_index(table) {
             return Ok(CacheLookup::Hit(self.residents[slot].get(key)));
         }
-        match cache_index(table).and_then(|slot| self.cached[slot].get(key)) {
+        let cached = match table {
+            Table::Entry => self.open_blocks.get(key).map(Some),
+            _ => cache_index(table).and_then(|slot| self.cached[slot].get(key)),
+        };
+        match cached {
             Some(row) => Ok(CacheLookup::Hit(row)),
             None => Ok(CacheLookup::Miss(self.db.clone())),
         }
@@ -240,13 +251,25 @@ impl CurrentState {
             let mut batch = current.db.new_batch();
             for write in effects.writes {
                 let (table, key, value) = match write {
-                    Write::Put { table, key, value } => (table, key, Some(value)),
+                    Write::Insert { table: Table::Entry, key, value }
+                        if is_dirty && let Ok(key) = EntryKey::try_from(&key[..]) =>
+                    {
+                        let sink = &mut batch_sink(Table::Entry, &mut batch);
+                        current.open_blocks.insert(key, value, sink);
+                        continue;
+                    }
+                    Write::Put { table, key, value } | Write::Insert { table, key, value } => {
+                        (table, key, Some(value))
+                    }
                     Write::Delete { table, key } => (table, key, None),
                     Write::DeleteRange { table, .. } if is_write_back(table) => {
                         let message = "range deletes are not supported in write-back tables";
                         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
                     }
                     Write::DeleteRange { table, from, to } => {
+                        if table == Table::Entry {
+                            current.open_blocks.remove_range(&from, &to);
+                        }
                         batch.remove_range(table, &from, &to);
                         continue;
                     }
@@ -264,7 +287,10 @@ impl CurrentState {
                         batch.set(table, &key, value.as_deref());
                     }
                 } else {
-                    batch.set(table, &key, value.as_deref());
+                    let was_held = table == Table::Entry && current.open_blocks.remove(&key);
+                    if value.is_some() || !was_held {
+                        batch.set(table, &key, value.as_deref());
+                    }
                 }
             }
             if is_dirty {
@@ -319,10 +345,20 @@ impl CurrentState {
     /// Writes one batch of dirty rows to RocksDB. Returns false once no dirty rows are left.
     pub(crate) fn write_back_step(&mut self) -> io::Result<bool> {
         self.write_unless_failed(|current| {
-            let Self { db, cached, residents, marks, is_marked, is_partial, unchecked, .. } =
-                current;
+            let Self {
+                db,
+                cached,
+                residents,
+                open_blocks,
+                marks,
+                is_marked,
+                is_partial,
+                unchecked,
+                ..
+            } = current;
             let mut batch = db.new_batch();
-            let mut more = false;
+            let mut more =
+                open_blocks.write_back(WRITE_BACK_CELLS, &mut batch_sink(Table::Entry, &mut batch));
             for (table, rows) in CACHED.into_iter().zip(cached) {
                 more |= rows.write_back(WRITE_BACK_CELLS, &mut batch_sink(table, &mut batch));
             }

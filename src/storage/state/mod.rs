@@ -8,6 +8,7 @@ pub(crate) mod db;
 mod deleted;
 mod derived;
 pub(crate) mod flushed;
+mod open_blocks;
 pub(crate) mod resident;
 pub(crate) mod snapshot;
 mod terms;
@@ -32,6 +33,7 @@ use tallykeep_runtime::metrics::gauges;
 use self::current::{CacheLookup, CurrentState};
 use self::db::{Direction, FlushUrgency, MemoryBudget, StateDb, StatePosition};
 use self::flushed::Flushed;
+use self::open_blocks::OpenBlocks;
 use self::snapshot::StateSnapshot;
 use crate::background::Background;
 use crate::bounds::{LOAD_CELLS, WRITE_BACK_CELLS};
@@ -251,7 +253,7 @@ impl StateStore {
     /// Writes all dirty rows to RocksDB, and takes a snapshot of the entire state.
     fn snapshot(&self) -> io::Result<StateSnapshot> {
         let whole = self.shared().enter_write_through()?;
-        Ok(StateSnapshot::new(whole.db.clone(), None))
+        Ok(StateSnapshot::new(whole.db.clone(), None, OpenBlocks::default()))
     }
 }
 
@@ -635,15 +637,19 @@ impl View for StateStore {
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        let (rows, db) = {
+        let (rows, db, open_blocks) = {
             let current = self.shared().read();
-            (current.scan(table, (from, to), limit)?, current.db().clone())
+            let open_blocks = (table == Table::Entry).then(|| current.open_blocks().clone());
+            (current.scan(table, (from, to), limit)?, current.db().clone(), open_blocks)
         };
         // RocksDB is scanned without the lock, so that a long scan does not delay commits.
         let scan_db = |from, to| {
             db.scan(table, (from, Some(to)), limit, Direction::Ascending, ReadOptions::default())
         };
-        let Some(mut rows) = rows else { return scan_db(from, to) };
+        let mut rows = rows.map_or_else(|| scan_db(from, to), Ok)?;
+        if let Some(open_blocks) = open_blocks {
+            open_blocks.complete_scan(&mut rows, (from, to), limit, Direction::Ascending);
+        }
         if table == Table::Register {
             rows.extend(scan_db(from.max(keys::TERMS), to.min(keys::TERMS_END))?);
             rows.sort_unstable();
@@ -666,7 +672,8 @@ impl SnapshotSource for StateStore {
         });
         let held = held.collect();
         // Taken under the same lock, so that nothing is committed in between.
-        CellSnapshot(Box::new(StateSnapshot::new(current.db().clone(), Some(held))))
+        let open_blocks = current.open_blocks().clone();
+        CellSnapshot(Box::new(StateSnapshot::new(current.db().clone(), Some(held), open_blocks)))
     }
 
     fn full_snapshot(&self) -> io::Result<Box<dyn Snapshot>> {

@@ -14,6 +14,7 @@ use tallykeep_runtime::background;
 
 use super::current::is_write_back;
 use super::db::{Direction, StateDb, StatePosition};
+use super::open_blocks::OpenBlocks;
 use crate::bounds::READ_AHEAD_BYTES;
 
 /// A point-in-time view of the state machine's tables. Later writes and installed Raft snapshots do not change the
@@ -25,6 +26,7 @@ pub(crate) struct StateSnapshot {
     /// Copies of selected cached cells, if RocksDB was missing cached writes when the snapshot was taken. Of the cached
     /// tables, only these cells can then be read. `None` if RocksDB was up to date, so that every table can be read.
     cells: Option<HashMap<Vec<u8>, CachedRow>>,
+    open_blocks: OpenBlocks,
 }
 
 /// A cell's cache entry at the time of the snapshot: `None` if it was not cached, and `Some(None)` if the row did not
@@ -33,15 +35,19 @@ pub(crate) type CachedRow = Option<Option<Vec<u8>>>;
 
 impl StateSnapshot {
     /// Takes a snapshot of `state`. If `cells` is `None`, the state must have no dirty rows. Nothing may be committed
-    /// between the read of `cells` and this call.
+    /// between the read of `cells` or `open_blocks` and this call.
     #[expect(unsafe_code, reason = "the snapshot and what it borrows from live in one value")]
-    pub(crate) fn new(state: Arc<StateDb>, cells: Option<HashMap<Vec<u8>, CachedRow>>) -> Self {
+    pub(crate) fn new(
+        state: Arc<StateDb>,
+        cells: Option<HashMap<Vec<u8>, CachedRow>>,
+        open_blocks: OpenBlocks,
+    ) -> Self {
         // SAFETY: the reference points into the `Arc`'s allocation, which is neither moved nor freed while the `Arc`
         // exists. The `Arc` is stored next to the only value that borrows from the reference, is never replaced, and is
         // dropped after that value. Neither field nor the `'static` lifetime is exposed: all methods borrow from
         // `self`.
         let borrowed: &'static StateDb = unsafe { &*Arc::as_ptr(&state) };
-        Self { snapshot: borrowed.db().snapshot(), state, cells }
+        Self { snapshot: borrowed.db().snapshot(), state, cells, open_blocks }
     }
 
     fn check_readable(&self, table: Table) -> io::Result<()> {
@@ -95,6 +101,22 @@ impl StateSnapshot {
         Ok(hash.finalize().into())
     }
 
+    fn scan_with_options(
+        &self,
+        table: Table,
+        (from, to): (&[u8], &[u8]),
+        limit: usize,
+        direction: Direction,
+        options: ReadOptions,
+    ) -> io::Result<Vec<Row>> {
+        self.check_readable(table)?;
+        let mut rows = self.state.scan(table, (from, Some(to)), limit, direction, options)?;
+        if table == Table::Entry {
+            self.open_blocks.complete_scan(&mut rows, (from, to), limit, direction);
+        }
+        Ok(rows)
+    }
+
     fn read_options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
@@ -110,18 +132,22 @@ impl View for StateSnapshot {
                     return Ok(row.clone());
                 }
             }
+            _ if table == Table::Entry
+                && let Some(row) = self.open_blocks.get(key) =>
+            {
+                return Ok(Some(row));
+            }
             _ => self.check_readable(table)?,
         }
         self.state.get(table, key, &self.read_options())
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        self.check_readable(table)?;
         let mut options = self.read_options();
         if limit >= READ_ROWS_FIRST {
             options.set_readahead_size(READ_AHEAD_BYTES);
         }
-        self.state.scan(table, (from, Some(to)), limit, Direction::Ascending, options)
+        self.scan_with_options(table, (from, to), limit, Direction::Ascending, options)
     }
 
     /// Decompresses the rows into the block cache, on at most one low-priority thread in the process.
@@ -154,8 +180,7 @@ impl Snapshot for StateSnapshot {
         to: &[u8],
         limit: usize,
     ) -> io::Result<Vec<Row>> {
-        self.check_readable(table)?;
-        self.state.scan(table, (from, Some(to)), limit, Direction::Descending, self.read_options())
+        self.scan_with_options(table, (from, to), limit, Direction::Descending, self.read_options())
     }
 
     fn get_or_derive(

@@ -12,7 +12,7 @@ use tallykeep_primitives::corruption::Corruption;
 
 use super::super::checkpoint::{create_manifest, verify};
 use super::*;
-use crate::bounds::WRITE_BACK_CELLS;
+use crate::bounds::{OPEN_ENTRIES_MAX, WRITE_BACK_CELLS};
 
 const OPTIONS: StateOptions = StateOptions {
     block_cache_bytes: 16 << 20,
@@ -78,6 +78,68 @@ fn copy_after_crash(state: &StateStore, dir: &Path) -> TempDir {
     let idle = rocksdb::WaitForCompactOptions::default();
     state.shared().read().db().db().wait_for_compact(&idle).unwrap();
     files::copy_as_if_crashed(dir)
+}
+
+#[test]
+fn inserted_entries_are_read_alike_from_memory_from_rocksdb_and_after_a_crash() {
+    fn assert_rows(view: &dyn View, expected: &BTreeMap<Vec<u8>, Vec<u8>>) {
+        let all = Vec::from_iter(expected.clone());
+        assert_eq!(view.scan(Table::Entry, &[], &[0xFF], usize::MAX).unwrap(), all);
+        assert_eq!(view.scan(Table::Entry, &all[3].0, &[0xFF], 5).unwrap(), all[3..8]);
+        for (key, value) in all.into_iter().step_by(50) {
+            assert_eq!(view.get(Table::Entry, &key).unwrap(), Some(value));
+        }
+    }
+
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let table = Table::Entry;
+    let mut expected = BTreeMap::new();
+    let mut earlier: Option<(Box<dyn Snapshot>, _)> = None;
+    // More rows remain than fit into memory. Each round also changes the rows of the round before.
+    for round in 1..=12 {
+        let shard = round + 1;
+        let mut writes = Vec::new();
+        // This comes late, because it starts a compaction, for which all rows are written back.
+        if round > 9 {
+            let (from, to) = (keys::entry(shard - 1, 100), keys::entry(shard - 1, 150));
+            expected.retain(|key, _| !(&from..&to).contains(&key));
+            writes.push(Write::DeleteRange { table, from, to });
+        }
+        for sequence in 0..OPEN_ENTRIES_MAX as u64 / 3 {
+            let (key, value) = (keys::entry(shard, sequence), b"new".to_vec());
+            expected.insert(key.clone(), value.clone());
+            writes.push(Write::Insert { table, key, value });
+            let (key, value) = (keys::entry(shard - 1, sequence), b"changed".to_vec());
+            if sequence % 7 == 0 {
+                expected.insert(key.clone(), value.clone());
+                writes.push(Write::Put { table, key, value });
+            } else if sequence % 7 == 1 {
+                expected.remove(&key);
+                writes.push(Write::Delete { table, key });
+            }
+        }
+        state.commit(effects(writes), round, Vec::new(), None).unwrap();
+
+        let snapshot = state.snapshot_without_cells();
+        assert_rows(&state, &expected);
+        assert_rows(&*snapshot, &expected);
+        let last = Vec::from_iter(expected.clone().into_iter().rev().take(900));
+        assert_eq!(snapshot.scan_back(table, &[], &[0xFF], 900).unwrap(), last);
+        if let Some((snapshot, expected)) = earlier.replace((snapshot, expected.clone())) {
+            assert_rows(&*snapshot, &expected);
+        }
+        if round == 6 {
+            let newest = keys::entry(shard, OPEN_ENTRIES_MAX as u64 / 3 - 1);
+            let is_stored =
+                || state.shared().read().db().get_latest(table, &newest).unwrap().is_some();
+            assert!(!is_stored());
+            state.flush().unwrap();
+            assert!(is_stored());
+            let copy = copy_after_crash(&state, dir.path());
+            assert_rows(&open(copy.path()), &expected);
+        }
+    }
 }
 
 /// Peers compare a node's audit logs with their own once it has reached a position. They would report a log as altered

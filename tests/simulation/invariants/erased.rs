@@ -40,7 +40,7 @@ pub fn check(host: &Host, texts: &[String]) -> Result<(), String> {
     search("its state", &codec::encode_versioned(1, rows))?;
     remnants.iter().try_for_each(|(_, (_, row))| search("the files of its state", row))?;
     for write in state.written.iter().flat_map(|commit| &commit.effects.writes) {
-        if let Write::Put { value, .. } = write {
+        if let Write::Put { value, .. } | Write::Insert { value, .. } = write {
             search("its state", value)?;
         }
     }

@@ -40,7 +40,9 @@ fn digest(commit: &Commit) -> u64 {
     (commit.index, &commit.applied, &commit.membership).hash(&mut hash);
     for write in &commit.effects.writes {
         match write {
-            Write::Put { table, key, value } => (0, *table as u8, key, value).hash(&mut hash),
+            Write::Put { table, key, value } | Write::Insert { table, key, value } => {
+                (0, *table as u8, key, value).hash(&mut hash)
+            }
             Write::Delete { table, key } => (1, *table as u8, key).hash(&mut hash),
             Write::DeleteRange { table, from, to } => (2, *table as u8, from, to).hash(&mut hash),
         }

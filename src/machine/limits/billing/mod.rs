@@ -496,7 +496,7 @@ impl<'a> LoadedAccount<'a> {
             tx.rows.write(Table::Register, keys::BILLING.to_vec(), &record);
         }
         if is_stored {
-            tx.rows.write_and_cache(Table::Cell, self.key, self.account);
+            tx.rows.write_typed(Table::Cell, self.key, self.account);
         } else if self.was_stored {
             tx.rows.delete(Table::Cell, self.key);
         }

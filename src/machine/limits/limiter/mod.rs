@@ -376,7 +376,7 @@ fn write_cell(tx: &mut Transaction, key: Vec<u8>, mut cell: Box<Cell>, alarm_ms:
         }
     };
     match alarm_ms {
-        Some(_) => tx.rows.write_and_cache(Table::Cell, key, cell),
+        Some(_) => tx.rows.write_typed(Table::Cell, key, cell),
         // Many identifiers are checked only once, and must not displace the others from the cache.
         None => tx.rows.write(Table::Cell, key, &*cell),
     }

@@ -37,7 +37,7 @@ impl Runner {
         let before = output.len();
         for write in writes {
             match write {
-                Write::Put { table, key, value } => {
+                Write::Put { table, key, value } | Write::Insert { table, key, value } => {
                     writeln!(output, "  put {}", self.format_row(*table, key, value)?)?;
                 }
                 Write::Delete { table, key } => {

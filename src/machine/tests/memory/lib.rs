@@ -22,6 +22,9 @@ impl Memory {
         for write in effects.writes.iter().cloned() {
             match write {
                 Write::Put { table, key, value } => self.put(table, key, value),
+                Write::Insert { table, key, value } => {
+                    assert_eq!(self.rows(table).insert(key, value), None, "the row exists");
+                }
                 Write::Delete { table, key } => self.delete(table, &key),
                 Write::DeleteRange { table, from, to } => self.delete_range(table, &from, &to),
             }

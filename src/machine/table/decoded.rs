@@ -1,7 +1,7 @@
 //! A cache of the values that were last written to frequently changed rows, so that the next operation need not decode them.
 //!
-//! The encoded row is always the truth. An operation *takes* a value out of the cache and changes it in place, and only writing the
-//! row puts it back. So a rejected operation, which drops the value, changes nothing.
+//! The encoded row is always the truth. An operation *takes* a value out of the cache and changes it in place, and only a batch that
+//! writes the row puts it back. So a rejected operation, which drops the value, changes nothing.
 //!
 //! Invariant: a cached value equals its decoded row. Debug builds compare the two at every hit.
 
@@ -11,7 +11,7 @@ use std::fmt;
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 
-use crate::table::Table;
+use super::Table;
 
 /// A decoded row takes about this many bytes, plus [`BYTES_PER_ENCODED_BYTE`] for each byte of its encoding.
 const ROW_BYTES: usize = 256;

@@ -4,22 +4,21 @@
 //! [`Overlay`] puts the writes of the current batch on top of the view, so that a command sees the writes of earlier
 //! ones.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::fmt::Debug;
+mod decoded;
+mod overlay;
+
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use foldhash::fast::RandomState;
-use indexmap::IndexMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use tallykeep_primitives::codec::{self, Format, Record};
+use tallykeep_primitives::codec::{Format, Record};
 use tallykeep_primitives::corruption::Corruption;
 
-use crate::decoded::{DecodedRows, is_cached};
+pub(crate) use self::decoded::DecodedRows;
+pub use self::overlay::Overlay;
 
 tallykeep_primitives::named_enum! {
     /// A table of the machine's state: an ordered map from bytes to bytes. Its name is stored on disk.
@@ -74,6 +73,15 @@ pub enum Write {
         /// The row's key.
         key: Vec<u8>,
         /// The row's new value.
+        value: Vec<u8>,
+    },
+    /// Sets a row that does not exist.
+    Insert {
+        /// The row's table.
+        table: Table,
+        /// The row's key.
+        key: Vec<u8>,
+        /// The row's value.
         value: Vec<u8>,
     },
     /// Removes a row.
@@ -200,32 +208,6 @@ pub trait SnapshotSource: Send + Sync + 'static {
     fn full_snapshot(&self) -> io::Result<Box<dyn Snapshot>>;
 }
 
-/// The rows that a batch has written in one table; `None` for a deleted row. The map keeps the order in which the rows
-/// were first written, so iteration is deterministic.
-type TableWrites = IndexMap<Vec<u8>, Option<Vec<u8>>, RandomState>;
-
-/// A [`View`] with the writes of the current batch on top.
-pub struct Overlay<'a> {
-    view: &'a dyn View,
-    rows: [TableWrites; Table::ALL.len()],
-    decoded: RefCell<DecodedRows>,
-    /// The number of cells or entries to allocate on the first write of one.
-    capacity: usize,
-    /// The key ranges that the batch has deleted. They belong only to shards that no later command of the batch can
-    /// read.
-    ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
-    /// The undo log since the savepoint, oldest write first.
-    undo: Option<Vec<UndoRecord>>,
-}
-
-/// A row as it was before a write. `value` is `None` if the batch had not written it, and `Some(None)` if the batch had
-/// deleted it.
-struct UndoRecord {
-    table: Table,
-    key: Vec<u8>,
-    value: Option<Option<Vec<u8>>>,
-}
-
 /// Reads and decodes a row, if it exists.
 ///
 /// # Errors
@@ -250,151 +232,4 @@ pub fn read_as<T: Serialize + DeserializeOwned>(
 /// Returns a `Corruption` error, for a state that no batch can have produced.
 pub(super) fn corrupt(message: &str) -> io::Error {
     Corruption::error(message)
-}
-
-impl<'a> Overlay<'a> {
-    /// Creates an overlay for a batch that will write about `capacity` cells or entries.
-    pub fn new(view: &'a dyn View, capacity: usize) -> Self {
-        let decoded = RefCell::default();
-        Self { view, rows: Default::default(), decoded, capacity, ranges: Vec::new(), undo: None }
-    }
-
-    /// Continues with the cache of decoded rows from the previous batch, whose writes the view must contain.
-    pub(super) fn with_decoded(self, mut decoded: DecodedRows) -> Self {
-        decoded.resize(self.view.decoded_cache_bytes());
-        Self { decoded: decoded.into(), ..self }
-    }
-
-    /// Removes the cache of decoded rows, for the next batch.
-    pub(super) fn take_decoded(&mut self) -> DecodedRows {
-        self.decoded.take()
-    }
-
-    fn table_writes(&mut self, table: Table) -> &mut TableWrites {
-        &mut self.rows[table as usize]
-    }
-
-    /// Sets a savepoint. Until [`Self::end_savepoint`], no range may be deleted.
-    pub(super) fn set_savepoint(&mut self) {
-        self.undo = Some(Vec::new());
-    }
-
-    /// Ends the savepoint. Keeps the writes since then if `commit` is true, and rolls them back otherwise.
-    pub(super) fn end_savepoint(&mut self, commit: bool) {
-        let undo = self.undo.take().unwrap_or_default();
-        if commit {
-            return;
-        }
-        for UndoRecord { table, key, value } in undo.into_iter().rev() {
-            self.decoded.get_mut().take(table, &key);
-            match value {
-                Some(value) => self.table_writes(table).insert(key, value),
-                // Always the last row, because rows that were added later are gone already.
-                None => self.table_writes(table).swap_remove(&key),
-            };
-        }
-    }
-
-    fn set(&mut self, table: Table, key: Vec<u8>, value: Option<Vec<u8>>) {
-        let undone = self.undo.is_some().then(|| key.clone());
-        let capacity = self.capacity;
-        let rows = self.table_writes(table);
-        if rows.is_empty() && matches!(table, Table::Cell | Table::Entry) {
-            rows.reserve(capacity);
-        }
-        let value = rows.insert(key, value);
-        if let (Some(undo), Some(key)) = (&mut self.undo, undone) {
-            undo.push(UndoRecord { table, key, value });
-        }
-    }
-
-    /// Encodes a record and writes it to a row.
-    pub(super) fn write<T: Record>(&mut self, table: Table, key: Vec<u8>, value: &T) {
-        self.put(table, key, codec::encode(value));
-    }
-
-    /// Reads a row that the caller will probably change, and then pass to [`Self::write_and_cache`].
-    pub(super) fn read_for_update<T: Record + Debug + PartialEq + 'static>(
-        &self,
-        table: Table,
-        key: &[u8],
-    ) -> io::Result<Option<Box<T>>> {
-        let cached = self.decoded.borrow_mut().take(table, key);
-        let Some(value) = cached.and_then(|value| value.downcast().ok()) else {
-            return Ok(read(self, table, key)?.map(Box::new));
-        };
-        debug_assert_eq!(read::<T>(self, table, key)?.as_ref(), Some(&*value), "a cached row");
-        Ok(Some(value))
-    }
-
-    /// Writes a row like [`Self::write`], and keeps its value for the next [`Self::read_for_update`].
-    pub(super) fn write_and_cache<T: Record + Send + Sync + 'static>(
-        &mut self,
-        table: Table,
-        key: Vec<u8>,
-        value: Box<T>,
-    ) {
-        let row = codec::encode(&*value);
-        self.decoded.get_mut().put(table, &key, value, row.len());
-        self.set(table, key, Some(row));
-    }
-
-    pub(super) fn put(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
-        self.decoded.get_mut().take(table, &key);
-        self.set(table, key, Some(value));
-    }
-
-    pub(super) fn delete(&mut self, table: Table, key: Vec<u8>) {
-        self.decoded.get_mut().take(table, &key);
-        self.set(table, key, None);
-    }
-
-    /// Deletes a range of rows, including this batch's own. The batch must not read the range again.
-    pub(super) fn delete_range(&mut self, table: Table, from: Vec<u8>, to: Vec<u8>) {
-        debug_assert!(!is_cached(table), "decoded rows would outlast the range");
-        self.table_writes(table).retain(|key, _| *key < from || *key >= to);
-        self.ranges.push((table, from, to));
-    }
-
-    /// Returns the batch's writes: range deletions first, then the rows by table, each in the order of their first
-    /// writes.
-    pub fn into_writes(self) -> Vec<Write> {
-        let rows = self.rows.iter().map(IndexMap::len).sum::<usize>();
-        // The machine adds its own registers.
-        let mut writes = Vec::with_capacity(self.ranges.len() + rows + 1);
-        let ranges = self.ranges.into_iter();
-        writes.extend(ranges.map(|(table, from, to)| Write::DeleteRange { table, from, to }));
-        for (table, rows) in Table::ALL.into_iter().zip(self.rows) {
-            writes.extend(rows.into_iter().map(|(key, value)| match value {
-                Some(value) => Write::Put { table, key, value },
-                None => Write::Delete { table, key },
-            }));
-        }
-        writes
-    }
-}
-
-impl View for Overlay<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        match self.rows[table as usize].get(key) {
-            Some(value) => Ok(value.clone()),
-            None => self.view.get(table, key),
-        }
-    }
-
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        let is_inside = |key: &[u8]| from <= key && key < to;
-        let own = || self.rows[table as usize].iter().filter(|(key, _)| is_inside(key));
-        // Each row that this batch deleted may hide a row of the view, so read that many more.
-        let hidden = own().filter(|(_, value)| value.is_none()).count();
-        let mut merged: BTreeMap<Vec<u8>, Vec<u8>> =
-            self.view.scan(table, from, to, limit.saturating_add(hidden))?.into_iter().collect();
-        for (key, value) in own() {
-            match value {
-                Some(value) => merged.insert(key.clone(), value.clone()),
-                None => merged.remove(key),
-            };
-        }
-        Ok(merged.into_iter().take(limit).collect())
-    }
 }
