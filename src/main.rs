@@ -446,7 +446,9 @@ mod tests {
                 // The options of `import` name the column of a field instead of its value.
                 let is_column =
                     argument.get_value_names().is_some_and(|names| names[0].starts_with("/COLUMN"));
-                if !argument.is_positional() && !is_column {
+                // `redact` selects an entry, whereas the other commands write one.
+                let is_selection = path == "tallykeep redact" && name == "entry";
+                if !argument.is_positional() && !is_column && !is_selection {
                     let takes_values = argument.get_action().takes_values();
                     let value = if takes_values { argument.get_value_names() } else { None };
                     let first =

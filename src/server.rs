@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -22,7 +22,9 @@ use tallykeep_backup_scheduler::Backups;
 use tallykeep_custody::{Custodian, Witness};
 use tallykeep_http::bindings::Bindings;
 use tallykeep_http::bounds::DRAIN_TIMEOUT_MIN;
-use tallykeep_http::{self, Api, Auth, ConnectionLimits, HostNames, Monitored, Telemetry};
+use tallykeep_http::{
+    self, Api, Auth, ConnectionLimits, DenialWriter, HostNames, Monitored, Telemetry,
+};
 use tallykeep_peer::{self, Dial, DnsCache, ResolvingDial, Router, Tcp, TlsDial, TlsListener};
 use tallykeep_primitives::corruption::Corruption;
 use tallykeep_primitives::integrity::IntegrityFault;
@@ -204,6 +206,9 @@ async fn run_node(
     let archiving =
         tallykeep_archive::run(custodian.clone(), proposer.clone(), open, archive_health.clone());
     background.spawn("archive", archiving);
+    let denials = Arc::new(DenialWriter::new(node.clone(), proposer.clone(), bindings.clone()));
+    let writer = denials.clone();
+    background.spawn("denials", async move { writer.run().await });
     let monitored = Monitored {
         certificates: certificates.watched.iter().map(|(one, _)| one.clone()).collect(),
         peer_tls: certificates.peers.clone(),
@@ -211,6 +216,7 @@ async fn run_node(
         backups: backups.clone(),
         archive_health,
         recovery_file: settings.recovery_file.clone(),
+        denials: Some(denials.clone()),
     };
     let mut router = Router::default();
     let signer = custodian.clone();
@@ -322,7 +328,9 @@ async fn run_node(
         None => {
             tracing::info!("stopping: transferring leadership and finishing open requests");
             node.start_draining();
-            tokio::join!(transferred, sleep(READYZ_NOTICE));
+            // If all nodes are stopping, there may be no majority later.
+            let stored = timeout(ACCESS_FLUSH_TIMEOUT, denials.flush());
+            let _ = tokio::join!(stored, transferred, sleep(READYZ_NOTICE));
         }
         // Raft may still be running, and this node may still be the leader.
         Some(ServeError::Stopped(_)) => transferred.await,
@@ -333,7 +341,7 @@ async fn run_node(
     let _ = stop.send(if failure.is_none() { drain_timeout } else { DRAIN_TIMEOUT_MIN });
     serving.join_all().await;
     if failure.is_none() {
-        let _ = timeout(ACCESS_FLUSH_TIMEOUT, guard.flush()).await;
+        let _ = timeout(ACCESS_FLUSH_TIMEOUT, join(guard.flush(), denials.flush())).await;
     }
     // No more spans can come. Waits until the last ones are exported.
     let _ = timeout(SPANS_FLUSH_TIMEOUT, exporting.join_next()).await;

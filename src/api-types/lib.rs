@@ -32,6 +32,7 @@ pub use cluster::settings::*;
 pub use cluster::status::*;
 pub use cluster::tokens::*;
 pub use exact::parse_exact;
+pub use limits::attached_entry::AttachedEntry;
 pub use limits::domains::*;
 pub use limits::limiters::*;
 pub use limits::terms::*;

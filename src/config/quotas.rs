@@ -49,7 +49,7 @@ pub(super) fn default_quotas(bindings: &Bindings) -> Quotas {
         // Audit logs have no size quota, because they must accept all entries.
         let is_limiter = binding.class == Class::RateLimiter;
         let object_max_bytes = is_limiter.then_some(OBJECT_MAX_BYTES_DEFAULT);
-        (namespace, Quota { object_max_bytes, objects_max: None, exempt })
+        (namespace, Quota { object_max_bytes, objects_max: None, exempt, retention_ms: None })
     };
     bindings.iter().map(quota).collect()
 }
@@ -92,8 +92,14 @@ mod tests {
         ]
         .map(|one| one.unwrap().namespace.id());
         let exempt = Some(bindings.admin_log().unwrap().id);
-        let unbounded = Quota { object_max_bytes: None, objects_max: None, exempt };
-        let bounded = Quota { object_max_bytes: Some(128 << 20), objects_max: None, exempt: None };
+        let unbounded =
+            Quota { object_max_bytes: None, objects_max: None, exempt, retention_ms: None };
+        let bounded = Quota {
+            object_max_bytes: Some(128 << 20),
+            objects_max: None,
+            exempt: None,
+            retention_ms: None,
+        };
         assert_eq!(
             default_quotas(&bindings),
             Quotas::from([(limiter, bounded), (audit, unbounded)])

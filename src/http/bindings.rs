@@ -2,8 +2,9 @@
 
 use std::sync::LazyLock;
 
+use tallykeep_machine::audit::denials;
 use tallykeep_machine::limits::usage_log;
-use tallykeep_machine::{BindingKeys, Namespace, ObjectRef};
+use tallykeep_machine::{BindingKeys, Namespace, NamespaceId, ObjectRef};
 use tallykeep_primitives::error::{Code, Error, Result};
 
 tallykeep_primitives::named_enum! {
@@ -27,12 +28,14 @@ impl Class {
 /// The name of the object that stores the admin audit log.
 pub const ADMIN_LOG: &str = "tallykeep.system";
 
-/// The built-in binding of the usage logs. It exists on every node, but is omitted from lists of bindings.
-static USAGE: LazyLock<Binding> = LazyLock::new(|| Binding {
-    name: usage_log::NAME.to_owned(),
-    class: Class::AuditLogger,
-    unique_key: usage_log::NAME.to_owned(),
-    namespace: Namespace::new(usage_log::NAME),
+/// The bindings of the usage logs and of the record of denials. They exist on every node, but are omitted from lists of bindings.
+static BUILT_IN: LazyLock<[Binding; 2]> = LazyLock::new(|| {
+    [usage_log::NAME, denials::NAME].map(|name| Binding {
+        name: name.to_owned(),
+        class: Class::AuditLogger,
+        unique_key: name.to_owned(),
+        namespace: Namespace::new(name),
+    })
 });
 
 /// A name for a namespace.
@@ -56,7 +59,7 @@ impl Binding {
         Self { name, class, unique_key, namespace }
     }
 
-    /// Checks that this binding's objects belong to the script `expected`. The usage logs belong to every script.
+    /// Checks that this binding's objects belong to the script `expected`. Built-in bindings belong to every script.
     ///
     /// # Errors
     /// `script_not_allowed`.
@@ -102,7 +105,7 @@ impl Bindings {
 
     /// Returns the binding with this name, if any.
     pub fn get(&self, name: &str) -> Option<&Binding> {
-        self.list.iter().chain([&*USAGE]).find(|binding| binding.name == name)
+        self.list.iter().chain(&*BUILT_IN).find(|binding| binding.name == name)
     }
 
     /// Returns the binding with this name, or an API error.
@@ -134,6 +137,13 @@ impl Bindings {
     pub fn aliases<'a>(&'a self, binding: &'a Binding) -> impl Iterator<Item = &'a Binding> {
         self.iter()
             .filter(|other| other.unique_key == binding.unique_key && other.name != binding.name)
+    }
+
+    /// Returns the names of the bindings of a namespace, or else the namespace in hex.
+    pub(crate) fn name_namespace(&self, namespace: NamespaceId) -> Vec<String> {
+        let own = self.list.iter().chain(&*BUILT_IN).filter(|it| it.namespace.id() == namespace);
+        let names = Vec::from_iter(own.map(|binding| binding.name.clone()));
+        if names.is_empty() { vec![hex::encode(namespace.0)] } else { names }
     }
 
     /// Returns the default binding of `class`, which routes without a binding in their path (such as `/check`) use:

@@ -29,6 +29,7 @@ mod tests;
 pub use connection::ConnectionLimits;
 pub use context::api::{Api, Budgets, Monitored};
 pub use context::calls;
+pub use context::denial_record::DenialWriter;
 pub use context::standard_headers::StandardHeaders;
 pub use middleware::auth::{Auth, Guard, HostNames, SharedFiles};
 pub use middleware::traffic::Telemetry;

@@ -239,7 +239,7 @@ fn build_route_table() -> Vec<Entry> {
         get("/admin/activity", READ_OR_ADMIN, denials::show_activity).mark_node_local()
             .openapi_doc("activity", "Count the checks of all reachable nodes, and list the limiters that deny the most", |it| it.response_body::<api::Activity>()),
         get("/admin/denials", READ_OR_ADMIN, denials::list)
-            .openapi_doc("denials", "List the recent denials of an identifier, from all reachable nodes", |it| it.response_body::<api::Denials>()),
+            .openapi_doc("denials", "List the latest denials of an identifier", |it| it.response_body::<api::Denials>()),
         get("/admin/tail", READ_OR_ADMIN, tail::tail_requests).mark_node_local()
             .openapi_doc("tail", "Stream this node's requests, as they are served", operations::describe_tail),
         get("/admin/cluster", READ_OR_ADMIN, status::show_cluster).mark_node_local()

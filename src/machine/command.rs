@@ -202,7 +202,7 @@ pub enum Operation {
     ClaimToken(TokenClaim),
     /// Creates or revokes a grant of prepaid credits.
     ChangeGrant(ChangeGrant),
-    /// Redacts entries that only the archive has, given the shard number of their log.
+    /// Redacts entries that only the archive has, given the shard number of their log. Every legal hold applies.
     RedactArchived(u64, Vec<ArchivedEntry>),
     /// Records in the ledger that the keys of these nodes, the voters, sign from now on. Proposed by the leader.
     AnnounceSigners(Vec<u64>),
@@ -212,6 +212,8 @@ pub enum Operation {
     SetPlan(SetPlan),
     /// Records the UTC day on which each of these tokens was used, in days since the Unix epoch.
     RecordTokenUses(Vec<(TokenId, u32)>),
+    /// Like [`Self::RedactArchived`], for a log of this namespace. The legal holds of other namespaces do not apply.
+    RedactArchivedIn(NamespaceId, u64, Vec<ArchivedEntry>),
 }
 
 /// A client's idempotency key, with the fingerprint of its request.
@@ -242,6 +244,7 @@ impl IdempotencyKey {
 
 /// A rate limit check or charge for one identifier (`POST /check` and `POST /charge`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Check {
     /// The limiter.
     pub object: ObjectRef,
@@ -251,7 +254,12 @@ pub struct Check {
     pub cost: Cost,
     /// The limits to check against. The request is counted in all of them, or in none.
     pub limits: CheckLimits,
+    /// The audit entry to append if the cost is counted. See [`crate::limits::itemization`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entry: Option<Box<NewEntry>>,
 }
+
+binary_layout!(Check { object + entry, identifier, cost, limits });
 
 impl Check {
     /// Returns the check's type, if it has one.
@@ -438,12 +446,18 @@ pub struct SetTerms {
 
 /// A legal hold to create, update or end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct SetLegalHold {
     /// The hold's name.
     pub name: String,
     /// The time range to keep; `None` ends the hold.
     pub hold: Option<LegalHold>,
+    /// The only namespace whose entries the hold keeps; `None` for all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<NamespaceId>,
 }
+
+binary_layout!(SetLegalHold { name, hold + namespace });
 
 /// Entries of one log whose texts are to be removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -488,6 +502,7 @@ pub struct Reserve {
 
 /// A request to commit, release or extend a reservation (`POST /reservations/{reservation}/…`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Settle {
     /// The namespace of the reservation's limiters.
     pub namespace: NamespaceId,
@@ -500,7 +515,12 @@ pub struct Settle {
     pub settlement: Settlement,
     /// The name of the request's token, if clients need tokens. A commit after the period's end is a correction.
     pub author: Option<String>,
+    /// The audit entry to append if this commits the reservation. See [`crate::limits::itemization`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entry: Option<Box<NewEntry>>,
 }
+
+binary_layout!(Settle { namespace, object, id as serde_bytes::ByteArray<16>, settlement, author + entry });
 
 /// An action on a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -541,6 +561,7 @@ pub struct Reset {
 
 /// A request to subtract from an identifier's counters (`POST /refund`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Refund {
     /// Which counts are lowered.
     pub scope: RefundScope,
@@ -550,7 +571,12 @@ pub struct Refund {
     pub identifier: String,
     /// The number of requests to subtract from each counter, by limit name. Counts stop at 0.
     pub amount: Cost,
+    /// The audit entry to append if anything is refunded. See [`crate::limits::itemization`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entry: Option<Box<NewEntry>>,
 }
+
+binary_layout!(Refund { scope, object + entry, identifier, amount });
 
 /// The counts that a [`Refund`] lowers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

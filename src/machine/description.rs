@@ -7,7 +7,7 @@ use std::slice;
 
 use super::cluster::version::{SINCE_0_6, SINCE_0_7};
 use super::command::{
-    Batch, Charge, Check, CheckLimits, Command, Operation, Refund, RefundScope, Settlement,
+    Batch, Charge, Check, CheckLimits, Command, Operation, Refund, RefundScope, Settle, Settlement,
 };
 use super::keys;
 use super::object::ObjectRef;
@@ -65,12 +65,13 @@ impl Operation {
             Self::SetTerms(_) | Self::ChangeGrant(_) => (1, Ration, Other),
             // An erasure rewrites table files, which could use up the reserve.
             Self::Redact(_) | Self::RedactArchived(..) | Self::Erase => (1, Reject, Other),
+            Self::RedactArchivedIn(..) => (SINCE_0_7, Reject, Other),
             // The nodes retry these automatically.
             Self::Enroll(_) | Self::Witnessed(_) | Self::RecordTokenUses(_) => (1, Ration, Other),
             // The archive needs the announced keys, and the previous nodes may not stay for long.
             Self::AnnounceSigners(_) | Self::Endorse(_) => (1, Allow, Other),
             // Entries still expire on a low disk, so a new hold cannot wait. Ending a hold frees space.
-            Self::SetLegalHold(_) => (1, Allow, Other),
+            Self::SetLegalHold(set) => (set.namespace.map_or(1, |_| SINCE_0_7), Allow, Other),
             Self::Settle(settle) => match settle.settlement {
                 // Reservations still expire, so the cost of finished work would be missing from the bill.
                 Settlement::Commit { .. } | Settlement::Release | Settlement::Extend { .. } => {
@@ -90,6 +91,9 @@ impl Operation {
 
     /// Returns the version of the Raft log's format that this operation requires.
     pub fn min_version(&self) -> u8 {
+        if self.has_attached_entry() {
+            return SINCE_0_7;
+        }
         let refunded = match self {
             Self::Refund(Refund { scope: RefundScope::Charged(limits), .. }) => Some(limits),
             _ => None,
@@ -110,7 +114,19 @@ impl Operation {
         if let Target::Checks(checks) = self.describe().target { checks } else { &[] }
     }
 
-    /// Returns the number of audit entries whose texts this operation contains.
+    /// Returns true if the operation has an audit entry that is appended together with its cost.
+    pub fn has_attached_entry(&self) -> bool {
+        match self {
+            Self::Check(check) | Self::Charge(Charge { check, .. }) => check.entry.is_some(),
+            Self::CheckAll(all) => all.checks.iter().any(|check| check.entry.is_some()),
+            Self::Settle(Settle { entry, .. }) | Self::Refund(Refund { entry, .. }) => {
+                entry.is_some()
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the number of audit entries that this operation logs or imports.
     pub fn entry_count(&self) -> usize {
         match self.describe().target {
             Target::Entries(count) => count,
@@ -132,6 +148,9 @@ impl Command {
                 (SINCE_0_6, &[])
             }
             Self::Cancel(cancellation) => (SINCE_0_7, &cancellation.operations),
+            Self::Configure { settings, .. } if settings.list_own_retentions().next().is_some() => {
+                (SINCE_0_7, &[])
+            }
             Self::Seed(_)
             | Self::OpenSession { .. }
             | Self::Tick

@@ -120,6 +120,8 @@ pub const TOKENS_MAX: u64 = 1000;
 pub const TOKEN_USE_AHEAD_MS_MAX: u64 = 60 * 1000;
 /// The default retention of audit entries: 30 days.
 pub const RETENTION_MS_DEFAULT: u64 = 30 * 24 * 60 * 60 * 1000;
+/// The default retention of the record of denials: 7 days.
+pub const DENIAL_RETENTION_MS_DEFAULT: u64 = 7 * 24 * 60 * 60 * 1000;
 /// The default retention of the usage logs: 400 days, which includes the same month of the previous year.
 pub const USAGE_RETENTION_MS_DEFAULT: u64 = 400 * 24 * 60 * 60 * 1000;
 /// Maximum difference between the cluster's clock and the nodes' wall clocks that is corrected without an operator.

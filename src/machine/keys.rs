@@ -3,7 +3,7 @@
 //!
 //! | table | key | bytes |
 //! |---|---|---|
-//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"billing"`, `"months"`, `"policies"`, `"reservations"`, `"signers"`, `"schedule"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
+//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"holds/namespaces"`, `"sweeps"`, `"keys"`, `"billing"`, `"months"`, `"policies"`, `"reservations"`, `"signers"`, `"schedule"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 16 |
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
 //! | register (plan) | `"plan/"` ‖ policy's number ‖ name | 5 + 8 + n |
 //! | register (terms) | `"terms/"` ‖ policy's number ‖ identifier | 6 + 8 + n |
@@ -17,7 +17,7 @@
 //! | cell | namespace ‖ id ‖ identifier | 8 + 16 + n |
 //! | cell (account) | `"accounts"` ‖ namespace ‖ hash of the type ‖ identifier | 8 + 8 + 8 + n |
 //! | alarm (window) | `0` ‖ due ms ‖ cell key | 1 + 8 + 24 + n |
-//! | alarm (shard) | `1`, or `2` for a usage log, ‖ oldest entry's ms ‖ object key | 1 + 8 + 24 |
+//! | alarm (shard) | `1`, `2` for a usage log, or `8` for denials, ‖ oldest entry's ms ‖ object key | 1 + 8 + 24 |
 //! | alarm (idempotency key) | `6` ‖ due ms ‖ number ‖ client | 1 + 8 + 8 + 16 |
 //! | alarm (reservation, but for its first one) | `3` ‖ due ms ‖ id | 1 + 8 + 16 |
 //! | alarm (deadline of a late commit) | `7` ‖ due ms ‖ id | 1 + 8 + 16 |
@@ -45,6 +45,7 @@
 use sha2::{Digest, Sha256};
 
 use super::SteadyMs;
+use super::audit::denials;
 use super::cluster::token::TokenId;
 use super::limits::usage_log;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
@@ -65,6 +66,10 @@ pub const SETTINGS: &[u8] = b"settings";
 pub const ARCHIVE: &[u8] = b"archive";
 /// The key of the row with the legal holds. If it is absent, there are none.
 pub const LEGAL_HOLDS: &[u8] = b"holds";
+/// The key of the row with the namespaces of legal holds. Absent until a hold names one.
+pub const HOLD_NAMESPACES: &[u8] = b"holds/namespaces";
+/// The key of the row with the cursors of [`super::audit::sweep`]. Absent while there are none.
+pub const SWEEPS: &[u8] = b"sweeps";
 /// The key of the row with the idempotency keys' totals. Absent until the first key is stored.
 pub const KEYS: &[u8] = b"keys";
 /// The key prefix of the rows that count each client's idempotency keys.
@@ -110,6 +115,8 @@ pub enum Alarm {
     Shard = 1,
     /// Like [`Self::Shard`], for the usage logs, which have their own retention.
     UsageShard = 2,
+    /// Like [`Self::Shard`], for the record of denials.
+    DenialShard = 8,
     /// Schedules the removal of an expired reservation that is kept for a late commit.
     CommitDeadline = 7,
     /// Schedules a [task](super::limits::schedule).
@@ -372,11 +379,15 @@ pub fn alarm_range_from(kind: SteadyAlarm, cursor: &[u8], to_ms: SteadyMs) -> (V
 
 /// Returns the alarm key of the shard with the object key `object`.
 pub fn shard_alarm(at_ms: u64, object: &[u8]) -> Vec<u8> {
-    let is_usage = object.starts_with(&usage_log::NAMESPACE.0);
-    alarm(if is_usage { Alarm::UsageShard } else { Alarm::Shard }, at_ms, object)
+    let kind = match object.first_chunk().copied().map(NamespaceId) {
+        Some(usage_log::NAMESPACE) => Alarm::UsageShard,
+        Some(denials::NAMESPACE) => Alarm::DenialShard,
+        _ => Alarm::Shard,
+    };
+    alarm(kind, at_ms, object)
 }
 
-/// Returns the key range of the alarms of all shards. Each shard except the ledger has exactly one.
+/// Returns the key range of the alarms of all shards that the ledger records. Each has exactly one.
 pub fn shard_alarm_range() -> (Vec<u8>, Vec<u8>) {
     (alarm(Alarm::Shard, 0, &[]), alarm(Alarm::UsageShard, u64::MAX, &[]))
 }

@@ -4,7 +4,7 @@
 //! arithmetic, no hash order, and no IO except the [`View`] that it is passed. The time and random bits are part of the
 //! batch. So the same log produces the same bytes on every replica, and the [`Machine::hash`] of all effects proves it.
 //!
-//! To add an operation, add a variant to [`Operation`], a line each to `Operation::describe` and `Operation::apply`,
+//! To add an operation, add a variant to [`Operation`], a line each to `Operation::describe` and `Operation::execute`,
 //! and the function that implements it.
 //!
 //! Invariants:
@@ -75,6 +75,7 @@ use tallykeep_tlog::Salt;
 use crate::format::{
     TICK_CATCH_UP_ROWS_MAX, TICK_CATCH_UP_TASKS_MAX, TICK_ROWS_MAX, TICK_TASKS_MAX,
 };
+use audit::sweep::Sweep;
 use audit::{archive, entry, head, import, legal_hold, redaction, signers, witnesses};
 use cluster::idempotency::{IdempotencyStore, KeyTotals};
 use cluster::quota::StorageUse;
@@ -82,6 +83,7 @@ use cluster::session::{GroupStatus, Sessions};
 use cluster::token::TokenTotals;
 use cluster::{cancellation, clock, settings, token, version};
 use error::{ApplyResult, into_outcome};
+use limits::itemization::{self, Bill};
 use limits::limiter::CountMode;
 use limits::reservation::Reservations;
 use limits::{billing, domain, gateway, limiter, plan, policy, reservation, schedule, terms};
@@ -166,6 +168,8 @@ struct Transaction<'a> {
     policies: RefCell<BTreeMap<NamespaceId, PoliciesByType>>,
     /// Caches the hashes of the types whose accounts were read.
     type_hashes: RefCell<BTreeMap<String, u64>>,
+    /// What the current operation has billed, if it has an entry.
+    bills: Option<Vec<Bill>>,
     events: Vec<Event>,
 }
 
@@ -281,7 +285,14 @@ impl Transaction<'_> {
 impl Operation {
     /// Applies the operation. A rejection is returned as its outcome.
     fn apply(&self, tx: &mut Transaction) -> io::Result<Outcome> {
-        let result = match self {
+        into_outcome(match self.has_attached_entry() {
+            true => itemization::execute(tx, self),
+            false => self.execute(tx),
+        })
+    }
+
+    fn execute(&self, tx: &mut Transaction) -> ApplyResult<Outcome> {
+        match self {
             Self::Check(check) => {
                 limiter::check(tx, check, CountMode::Checked).and_then(|checked| {
                     billing::notify_denial(tx, check, &checked.decision)?;
@@ -309,7 +320,10 @@ impl Operation {
             Self::SetDomains(set) => domain::set(tx, set),
             Self::SetLegalHold(set) => legal_hold::set(tx, set),
             Self::Redact(redact) => redaction::redact(tx, redact),
-            Self::RedactArchived(shard, entries) => archive::redact(tx, *shard, entries),
+            Self::RedactArchived(shard, entries) => archive::redact(tx, None, *shard, entries),
+            Self::RedactArchivedIn(namespace, shard, entries) => {
+                archive::redact(tx, Some(*namespace), *shard, entries)
+            }
             Self::Erase => Ok(redaction::ensure_erasure(tx)),
             Self::CreateToken(new) => token::create(tx, new),
             Self::ClaimToken(claim) => token::claim_join_token(tx, claim),
@@ -324,8 +338,7 @@ impl Operation {
             Self::Witnessed(witnessed) => witnesses::store_checkpoints(tx, witnessed),
             Self::SetClock { to_ms } => clock::set(tx, *to_ms),
             Self::ConfirmClock { at_ms } => clock::confirm_skipped_time(tx, *at_ms),
-        };
-        into_outcome(result)
+        }
     }
 }
 
@@ -459,6 +472,7 @@ impl Machine {
             daily_shards: BTreeMap::new(),
             policies: RefCell::default(),
             type_hashes: RefCell::default(),
+            bills: None,
             events: Vec::new(),
         };
         (tx, sessions, idempotency)
@@ -615,23 +629,18 @@ pub fn next_tick_ms(view: &dyn View, until_ms: SteadyMs) -> io::Result<Option<St
     let Registers { window_cursor, clock, .. } = Registers::load(view)?;
     let window =
         first_steady(keys::alarm_range_from(keys::SteadyAlarm::Window, &window_cursor, until_ms))?;
-    // Shard alarms are dates. If an archive is configured, ticks do not handle them.
-    let record = SettingsRecord::load(view)?;
-    let settings = &record.settings;
     let confirmed_ms = clock.to_confirmed_ms(until_ms);
     let when_confirmed =
         |at_ms: u64| clock.to_steady_ms(at_ms.saturating_add(clock.unconfirmed_ms));
-    let shard = |kind, kept_ms: u64| -> io::Result<Option<SteadyMs>> {
-        if settings.archive.is_some() || record.is_expiry_paused() {
-            return Ok(None);
-        }
-        let oldest_ms = first(keys::alarm_range(kind, 0, confirmed_ms.saturating_sub(kept_ms)))?;
-        Ok(oldest_ms.map(|at_ms| when_confirmed(at_ms.saturating_add(kept_ms))))
-    };
-    let shards = [
-        shard(keys::Alarm::Shard, settings.retention_ms)?,
-        shard(keys::Alarm::UsageShard, settings.usage_retention_ms)?,
-    ];
+    // Shard alarms are dates.
+    let mut shards = Vec::new();
+    for sweep in Sweep::list(&SettingsRecord::load(view)?) {
+        let alarms = sweep.scan(view, confirmed_ms.saturating_sub(sweep.retention_ms), 1)?;
+        let oldest = alarms.first().and_then(|(key, _)| keys::split_alarm(key));
+        shards.push(
+            oldest.map(|(at_ms, _)| when_confirmed(at_ms.saturating_add(sweep.retention_ms))),
+        );
+    }
     let task = schedule::next_due_ms(view, confirmed_ms)?.map(when_confirmed);
     let known = KeyTotals::load(view)?;
     let key = match known.alarms {

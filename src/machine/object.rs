@@ -10,10 +10,11 @@ use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use tallykeep_primitives::layout::{Extended, Extensible};
 use tallykeep_tlog::{Frontier, LEDGER, Origin, USAGE_TITLE};
 
 use super::audit::head::PendingHead;
-use super::audit::ledger;
+use super::audit::{denials, ledger};
 use super::cluster::quota::KEY_BYTES;
 use super::limits::usage_log;
 
@@ -50,8 +51,24 @@ impl ObjectRef {
             Some(name) if self.namespace == usage_log::NAMESPACE => {
                 USAGE_TITLE.to_owned() + &Origin::encode_title(name)
             }
+            Some(name) if self.namespace == denials::NAMESPACE => {
+                format!("denials@{}", Origin::encode_title(name))
+            }
             Some(name) => Origin::encode_title(name),
         }
+    }
+}
+
+impl Extensible for ObjectRef {
+    type Joined<New> = (NamespaceId, ObjectId, Extended<String, New>);
+
+    fn join<'a, New: Serialize>(&'a self, new: Option<&'a New>) -> impl Serialize {
+        (&self.namespace, &self.id, self.name.join(new))
+    }
+
+    fn split<New>((namespace, id, name): Self::Joined<New>) -> (Self, Option<New>) {
+        let (name, new) = Extensible::split(name);
+        (Self { namespace, id, name }, new)
     }
 }
 

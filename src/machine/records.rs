@@ -10,8 +10,9 @@ use super::audit::archive::{ArchiveRecord, Watermark};
 use super::audit::dry_run::DryRunCursor;
 use super::audit::feed::{Expiries, Extent};
 use super::audit::head::RecordedHead;
-use super::audit::legal_hold::LegalHolds;
+use super::audit::legal_hold::{HoldNamespaces, LegalHolds};
 use super::audit::signers::SignersRecord;
+use super::audit::sweep::SweepCursors;
 use super::audit::witnesses::WitnessesRecord;
 use super::cluster::idempotency::{KeyRecord, KeyTotals, KeyUsage};
 use super::cluster::session::SessionRecord;
@@ -66,6 +67,10 @@ tallykeep_primitives::records! {
 pub const OUTCOMES: Format<Vec<Outcome>> = Format::new("the outcomes of a group");
 /// The format of the active legal holds.
 pub const LEGAL_HOLDS: Format<LegalHolds> = Format::new("the legal holds");
+/// The format of the legal holds' namespaces.
+pub const HOLD_NAMESPACES: Format<HoldNamespaces> = Format::new("the namespaces of legal holds");
+/// The format of the cursors with which ticks find expired entries.
+pub const SWEEP_CURSORS: Format<SweepCursors> = Format::new("the cursors of the sweeps");
 /// The format of a client's number of unsettled reservations.
 pub const OPEN_RESERVATIONS: Format<u64> = Format::new("the number of a client's reservations");
 /// The format of the namespaces' object counts and sizes.

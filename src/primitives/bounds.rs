@@ -24,6 +24,8 @@ pub const DETAILS_BYTES_MAX: usize = 256 * 1024;
 pub const ENTRY_BYTES_MAX: usize = BODY_BYTES_MAX - 16 * 1024;
 /// Maximum size of `altered`, the list of changes to an audit entry. Changes that do not fit are only counted.
 pub const ALTERED_BYTES_MAX: usize = 1536;
+/// The size to which an entry is cut if it is written together with a cost.
+pub const ATTACHED_ENTRY_BYTES_MAX: usize = 4096;
 /// Maximum size of a request body.
 pub const BODY_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum nesting depth of JSON arrays and objects in an audit entry, including the entry itself. Deeper values are

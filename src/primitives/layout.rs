@@ -8,18 +8,19 @@ use serde::{Deserialize, Serialize};
 /// Implements `Serialize` and `Deserialize` for a struct that derives them with `#[serde(remote = "Self")]`.
 ///
 /// JSON uses the derived implementations, so it can omit fields. The binary encoding consists of the listed fields, in
-/// order. `old + new` adds the optional field `new` to the released optional field `old`. An earlier release reads such a
-/// value if `new` is `None`, and otherwise fails to decode it.
+/// order. `old + new` adds the optional field `new` to the released, [`Extensible`] field `old`. An earlier release reads such a
+/// value if `new` is `None`, and otherwise fails to decode it. `field as ByteArray<N>` stands for `#[serde(with = "serde_bytes")]`.
 #[macro_export]
 macro_rules! binary_layout {
-    ($name:ident { $($field:ident $(+ $added:ident)?),+ $(,)? }) => {
+    ($name:ident { $($field:ident $(+ $added:ident)? $(as $wrapper:ty)?),+ $(,)? }) => {
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 if serializer.is_human_readable() {
                     return Self::serialize(self, serializer);
                 }
                 let Self { $($field, $($added,)?)+ } = self;
-                $($(let $field = $crate::layout::Extended::join($field.as_ref(), $added.as_ref());)?)+
+                $($(let $field = $crate::layout::Extensible::join($field, $added.as_ref());)?)+
+                $($(let $field = <$wrapper>::from(*$field);)?)+
                 serde::Serialize::serialize(&($($field,)+), serializer)
             }
         }
@@ -30,11 +31,24 @@ macro_rules! binary_layout {
                     return Self::deserialize(deserializer);
                 }
                 let ($($field,)+) = serde::Deserialize::deserialize(deserializer)?;
-                $($(let ($field, $added) = $crate::layout::Extended::split($field);)?)+
+                $($(let ($field, $added) = $crate::layout::Extensible::split($field);)?)+
+                $($(let $field = <$wrapper>::into_array($field);)?)+
                 Ok(Self { $($field, $($added,)?)+ })
             }
         }
     };
+}
+
+/// A released type whose binary encoding ends in an `Option`, and so has room for an added field.
+pub trait Extensible: Sized {
+    /// The encoding of this type together with a `New`.
+    type Joined<New>;
+
+    /// Combines both fields.
+    fn join<'a, New: Serialize>(&'a self, new: Option<&'a New>) -> impl Serialize;
+
+    /// Returns the released field and the added field.
+    fn split<New>(joined: Self::Joined<New>) -> (Self, Option<New>);
 }
 
 /// The binary encoding of a released `Option<Old>` together with an added `Option<New>`.
@@ -48,21 +62,21 @@ pub enum Extended<Old, New> {
     Added(Option<Old>, New),
 }
 
-impl<Old, New> Extended<Old, New> {
-    /// Combines both fields.
-    pub fn join(old: Option<Old>, new: Option<New>) -> Self {
+impl<Old: Serialize> Extensible for Option<Old> {
+    type Joined<New> = Extended<Old, New>;
+
+    fn join<'a, New: Serialize>(&'a self, new: Option<&'a New>) -> impl Serialize {
         match new {
-            Some(new) => Self::Added(old, new),
-            None => old.map_or(Self::None, Self::Some),
+            Some(new) => Extended::Added(self.as_ref(), new),
+            None => self.as_ref().map_or(Extended::None, Extended::Some),
         }
     }
 
-    /// Returns the released field and the added field.
-    pub fn split(self) -> (Option<Old>, Option<New>) {
-        match self {
-            Self::None => (None, None),
-            Self::Some(old) => (Some(old), None),
-            Self::Added(old, new) => (old, Some(new)),
+    fn split<New>(joined: Extended<Old, New>) -> (Self, Option<New>) {
+        match joined {
+            Extended::None => (None, None),
+            Extended::Some(old) => (Some(old), None),
+            Extended::Added(old, new) => (old, Some(new)),
         }
     }
 }

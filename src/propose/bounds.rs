@@ -7,11 +7,11 @@ use tallykeep_primitives::bounds::{
     OBJECT_NAME_BYTES_MAX,
 };
 
-/// Maximum number of limiters whose denials a node remembers.
+/// Maximum number of limiters that a node ranks by their denials.
 pub const TOP_LIMITERS: usize = 4096;
-/// Maximum number of causes of denials, each a limit and a reason, that a node remembers for one limiter.
-pub const DENIAL_CAUSES_MAX: usize = 4;
-/// Maximum number of causes of denials that a node lists for one identifier.
+/// The budget for sums of denials that a node can save up in quiet minutes, in bytes of disk: about 4,000 sums.
+pub const DENIAL_BUDGET_BYTES_MAX: usize = 384 * 1024;
+/// Maximum number of sums of denials that are listed for one identifier.
 pub const DENIALS_LISTED_MAX: usize = 100;
 /// Maximum number of quota warnings that a node keeps in memory.
 pub const QUOTA_WARNINGS_MAX: usize = 1024;

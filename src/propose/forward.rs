@@ -20,9 +20,9 @@ use tallykeep_raft::{Leadership, Node};
 
 use super::callers::{Callers, queue_timeout_error};
 use super::calls::FORWARD;
+use super::checks::CheckObserver;
 use super::file::{NodeFile, POLICIES_TOO_NEW};
 use super::leader::{LeaderQueue, SubmitError};
-use super::top_k::TopK;
 
 /// How long to wait before a retry, unless a new leader is known earlier.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -36,7 +36,7 @@ pub(super) struct Forwarder {
     node: Node,
     leader: LeaderQueue,
     file: Arc<NodeFile>,
-    top: Arc<TopK>,
+    checks: Arc<CheckObserver>,
     /// Locked while a session is being opened.
     session: tokio::sync::Mutex<Option<Arc<Session>>>,
 }
@@ -66,18 +66,18 @@ impl Forwarder {
         node: Node,
         leader: LeaderQueue,
         file: Arc<NodeFile>,
-        top: Arc<TopK>,
+        checks: Arc<CheckObserver>,
     ) -> Self {
-        Self { node, leader, file, top, session: tokio::sync::Mutex::default() }
+        Self { node, leader, file, checks, session: tokio::sync::Mutex::default() }
     }
 
     /// Sends a group of commands to the leader, and replies to its callers. Each caller receives a result or an error
     /// by its own deadline.
     pub(super) async fn deliver(&self, mut callers: Callers) {
         let result = self.submit_with_retries(&mut callers).await;
-        // Denials are counted here, where the commands are still available, so that no request has to copy its names.
-        for (command, outcome) in callers.commands().iter().zip(result.iter().flatten()) {
-            self.top.record_denials(command.operations(), outcome);
+        // Checks are observed here, where the commands are still available, so that no request has to copy its names.
+        if let Ok(outcomes) = &result {
+            self.checks.observe(&callers.commands(), outcomes);
         }
         callers.reply_all(result);
     }

@@ -21,7 +21,9 @@ mod admission;
 pub mod bounds;
 mod callers;
 pub mod calls;
+mod checks;
 mod demands;
+mod denials;
 mod file;
 mod forward;
 mod groups;
@@ -38,19 +40,21 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::MutexGuard;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub use admission::run_for_client;
 pub use callers::Proposed;
+pub use checks::{CheckCounts, count_invalid_checks};
+pub use denials::{DenialSum, DenialSums, Denials, LeftOut};
 pub use file::NodeFile;
 pub use leader::{LeaderQueue, SubmitError};
-pub use observe::CheckCounts;
-pub use top_k::{Denials, LimiterDenials};
+pub use top_k::LimiterDenials;
 
 use tallykeep_machine::{
-    Command, Demand, Demands, ExplicitSettings, IdempotencyKey, NamespaceId, NewEntry, ObjectRef,
-    Operation, OperationResult, Outcome, SINCE_0_7, Settings, SettingsRecord, VERSION_MIN,
+    Command, Demand, Demands, ExplicitSettings, IdempotencyKey, NamespaceId, NewEntry, Operation,
+    OperationResult, Outcome, SINCE_0_7, Settings, SettingsRecord, VERSION_MIN,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_raft::Node;
@@ -63,10 +67,10 @@ use crate::bounds::{
     BULK_BYTES_MIN, BULK_GROUP_BYTES_MAX, COMMAND_BYTES_MAX, DEADLINE_MARGIN, GROUP_BYTES_MAX,
 };
 use callers::Reply;
+use checks::CheckObserver;
 use demands::DemandReporter;
 use groups::{Commands, Queue, QueueSender};
 use quota_warnings::QuotaWarnings;
-use top_k::TopK;
 
 /// A command that waits for its outcome.
 struct Pending {
@@ -111,8 +115,7 @@ pub struct Proposer {
     demands: Arc<DemandReporter>,
     /// Whether this node's bindings matched the cluster's bindings when they were last compared.
     bindings_agree: Arc<AtomicBool>,
-    /// The limiters with the most denials.
-    top: Arc<TopK>,
+    checks: Arc<CheckObserver>,
     quota_warnings: Arc<QuotaWarnings>,
     queue: QueueSender,
     bulk_queue: QueueSender,
@@ -285,12 +288,17 @@ impl Proposer {
         namespace: Option<NamespaceId>,
         limit: usize,
     ) -> (u64, Vec<LimiterDenials>) {
-        self.top.most_denied(namespace, limit, self.node.now_ms())
+        self.checks.top.most_denied(namespace, limit, self.node.now_ms())
     }
 
-    /// Returns the denials of an identifier that this node has sent and still remembers, with their limiters, newest first.
-    pub fn find_denials(&self, identifier: &str) -> Vec<(ObjectRef, Denials)> {
-        self.top.find_denials(identifier)
+    /// Locks the sums of the denials that this node has sent, and has yet to store.
+    pub fn lock_denials(&self) -> MutexGuard<'_, DenialSums> {
+        self.checks.sums.lock()
+    }
+
+    /// Returns the numbers of checks that this node has decided.
+    pub fn count_checks(&self) -> CheckCounts {
+        self.checks.read_counts()
     }
 
     /// Returns the namespaces that were near a quota in the last hour. The value is true if a quota has recently
@@ -378,9 +386,7 @@ impl Proposer {
 
 /// Waits for the outcome of a queued command. No timer is needed, because the queue or the group replies by the deadline.
 async fn receive_reply(receiver: oneshot::Receiver<Reply>) -> Reply {
-    let (outcome, proposed) = receiver.await.unwrap_or_else(|_| Err(Error::unknown_outcome()))?;
-    observe::count_checks(&outcome);
-    Ok((outcome, proposed))
+    receiver.await.unwrap_or_else(|_| Err(Error::unknown_outcome()))
 }
 
 /// Returns the result of a command's only operation.
@@ -429,9 +435,9 @@ pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
     let leader = LeaderQueue::start(node.clone(), &mut tasks);
     let (queue, waiting) = Queue::new(GROUP_BYTES_MAX);
     let (bulk_queue, bulk) = Queue::new(BULK_GROUP_BYTES_MAX);
-    let top = Arc::new(TopK::default());
+    let checks = Arc::new(CheckObserver::new(node.clone()));
     let forwarder =
-        forward::Forwarder::new(node.clone(), leader.clone(), file.clone(), top.clone());
+        forward::Forwarder::new(node.clone(), leader.clone(), file.clone(), checks.clone());
     let forwarder = Arc::new(forwarder);
     tasks.spawn("proposals", groups::send_groups(node.clone(), forwarder.clone(), waiting));
     tasks.spawn("bulk proposals", groups::send_groups(node.clone(), forwarder, bulk));
@@ -448,7 +454,7 @@ pub fn start_pipeline(node: &Node, file: NodeFile) -> Proposals {
     let node = node.clone();
     let bindings_agree = Arc::default();
     let proposer =
-        Proposer { node, file, demands, bindings_agree, top, quota_warnings, queue, bulk_queue };
+        Proposer { node, file, demands, bindings_agree, checks, quota_warnings, queue, bulk_queue };
     tasks.spawn("settings", file::sync_settings(proposer.clone()));
     Proposals { proposer, leader, tasks }
 }

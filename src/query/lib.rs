@@ -32,7 +32,7 @@ use tallykeep_primitives::corruption::Corruption;
 pub use audit::archive::{
     ArchiveTask, archive_tasks, find_archived_ranges, has_archived, has_pending_archive_erasure,
 };
-pub use audit::count::{Counts, Group, GroupBy, Grouping, count};
+pub use audit::count::{Counts, Group, GroupBy, Grouping, Sum, count};
 pub use audit::cursor::Cursor;
 pub use audit::details::{DetailsPath, Scalar};
 pub use audit::expiry::{ExpiryPreview, preview_expiry};

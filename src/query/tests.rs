@@ -203,7 +203,7 @@ proptest! {
             };
             *expected.entry(group).or_insert(0) += 1;
         }
-        let grouping = Grouping { interval_ms, by: by.map(|by| GroupBy::parse(by).unwrap()) };
+        let grouping = Grouping { interval_ms, by: by.map(|by| GroupBy::parse(by).unwrap()), sum: None };
         let scope = namespace();
         let budget = count::Budget { groups, bytes, rows };
         let mut all = BTreeMap::new();
@@ -540,7 +540,8 @@ fn orders() -> Log {
 fn a_count_by_details_in_several_parts_equals_one_that_reads_entry_by_entry() {
     let log = orders();
     let count_all = |filter: &Filter, by| {
-        let grouping = Grouping { interval_ms: None, by: Some(GroupBy::parse(by).unwrap()) };
+        let grouping =
+            Grouping { interval_ms: None, by: Some(GroupBy::parse(by).unwrap()), sum: None };
         let budget = count::Budget { groups: 5_000, bytes: 1 << 20, rows: 20_000 };
         let (mut groups, mut cursor) = (BTreeMap::<_, u64>::new(), None);
         loop {
@@ -629,7 +630,7 @@ fn a_search_fails_with_a_corruption_error_if_a_stored_filter_row_is_altered_or_m
 fn histograms_and_substring_searches_read_a_bounded_number_of_rows() {
     let mut log = Log::default();
     (0..20_000).for_each(|at_ms| drop(log.append(0, at_ms, TEXTS)));
-    let grouping = Grouping { interval_ms: NonZeroU64::new(2_000), by: None };
+    let grouping = Grouping { interval_ms: NonZeroU64::new(2_000), by: None, sum: None };
     let budget = count::Budget { groups: 100, bytes: 100, rows: 2_000 };
     let count = |filter| {
         count::count_with_budget(&log.rows, &namespace(), &filter, &grouping, None, budget)

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use tallykeep_api_types::{ClusterStatus, Member, Role, StateHash};
+use tallykeep_api_types::{ClusterStatus, Disk, Member, Role, StateHash};
 use tallykeep_machine::{Demand, SINCE_0_7, VERSION_SERVED_MIN};
 
 use super::consensus::apply::Progress;
@@ -48,6 +48,12 @@ impl Node {
             demands.or_else(|| (version_max < SINCE_0_7).then(BTreeSet::new))
         };
         self.members().into_iter().map(|id| (id, find(id))).collect()
+    }
+
+    /// Returns true if this node, and each node that responds, has ample disk space.
+    pub fn have_ample_disks(&self) -> bool {
+        let peers = self.inner.peers.reachable_statuses().into_values().map(|status| status.disk);
+        peers.chain([self.inner.disk_status()]).all(|disk| disk == Disk::Ample)
     }
 
     /// Returns the newest command version that all nodes support, or `None` if any node's version is unknown.

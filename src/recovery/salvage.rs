@@ -15,6 +15,7 @@ use tallykeep_primitives::shell::format_command;
 use tallykeep_primitives::time::format_millis;
 use tallykeep_raft::Salvage;
 use tallykeep_storage::{Quarantine, SalvageReader, SalvagedState};
+use tallykeep_tlog::RetentionScope;
 
 use super::lost_usage::LostUsage;
 use super::restore;
@@ -105,7 +106,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         // `import` chooses the log by an entry's timestamp, but a client may write to the log of any day.
         let mut is_of_day = true;
         // Usage statements have their own retention.
-        let is_expired = |at_ms| log.object.namespace != usage_log::NAMESPACE && is_expired(at_ms);
+        let scope = RetentionScope::Namespace(hex::encode(log.object.namespace.0));
+        let is_expired =
+            |at_ms| log.object.namespace != usage_log::NAMESPACE && is_expired(&scope, at_ms);
         for first in log.sequences.clone().step_by(BATCH_ENTRIES as usize) {
             let range = first..log.sequences.end.min(first + BATCH_ENTRIES);
             let entries = copy.read_entries(log, range, &mut lost);

@@ -73,6 +73,24 @@ pub enum Event {
         /// The time of the last entry to keep.
         end_time: u64,
     },
+    /// The retention of one namespace has changed. It overrides [`Self::Retention`].
+    NamespaceRetention {
+        /// The namespace, in hex: the first 16 digits of its logs' locations.
+        namespace: String,
+        /// The age at which its entries expire from now on, in ms; `None` if it has no retention of its own any more.
+        retention_ms: Option<u64>,
+    },
+    /// Like [`Self::Held`], for the logs of one namespace.
+    NamespaceHeld {
+        /// The namespace, in hex.
+        namespace: String,
+        /// The hold's name, percent-encoded.
+        hold: String,
+        /// The time of the first entry to keep.
+        start_time: u64,
+        /// The time of the last entry to keep.
+        end_time: u64,
+    },
     /// A legal hold was released.
     Released {
         /// The hold's name.

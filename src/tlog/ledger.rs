@@ -6,7 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::event::{Event, Head};
-use super::origin::Origin;
+use super::origin::{Origin, USAGE_TITLE};
+
+/// The number of hexadecimal digits of a namespace, with which the location of a log begins.
+const NAMESPACE_DIGITS: usize = 16;
 
 /// The open logs and the retention settings that result from replaying the ledger's events.
 #[derive(Debug, Default)]
@@ -19,9 +22,30 @@ pub struct LedgerState {
     objects: BTreeSet<String>,
     last_shard: u64,
     is_locked: bool,
-    /// The highest expiry cutoff ([`Self::cutoff_ms`]) reached in the events so far: first for the audit logs of
-    /// clients, then for the usage logs.
-    past_cutoffs_ms: [Option<u64>; 2],
+    /// The highest expiry cutoff ([`Self::cutoff_ms`]) that each scope has reached in the events so far.
+    past_cutoffs_ms: BTreeMap<RetentionScope, Option<u64>>,
+}
+
+/// The logs to which a retention applies.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RetentionScope {
+    /// The audit logs of clients, unless their namespace has its own retention.
+    Default,
+    /// The usage logs.
+    Usage,
+    /// The logs of one namespace, given in hex.
+    Namespace(String),
+}
+
+impl RetentionScope {
+    /// Returns the scope of the log with this title and location.
+    pub fn for_log(title: &str, object: &str) -> Self {
+        match object.get(..NAMESPACE_DIGITS) {
+            _ if title.starts_with(USAGE_TITLE) => Self::Usage,
+            Some(namespace) => Self::Namespace(namespace.to_owned()),
+            None => Self::Default,
+        }
+    }
 }
 
 /// A log that has not expired.
@@ -34,16 +58,16 @@ pub struct OpenLog {
 }
 
 /// A change of a retention.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Retention {
     /// The index of the event.
     pub event: u64,
     /// The time of the event, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// Whether this retention applies to the usage logs instead of the audit logs of clients.
-    pub is_usage: bool,
-    /// The age at which entries expire from then on, in ms.
-    pub retention_ms: u64,
+    /// The logs to which it applies.
+    pub scope: RetentionScope,
+    /// The age at which entries expire from then on, in ms; `None` if a namespace returns to the default.
+    pub retention_ms: Option<u64>,
 }
 
 impl LedgerState {
@@ -53,7 +77,7 @@ impl LedgerState {
     /// If no correct node would have written the event. The state is then unchanged.
     pub fn apply(&mut self, index: u64, at_ms: u64, event: &Event) -> Result<(), String> {
         let retention =
-            |is_usage, retention_ms| Retention { event: index, at_ms, is_usage, retention_ms };
+            |scope, retention_ms| Retention { event: index, at_ms, scope, retention_ms };
         let not_open = |shard| format!("it is about the log {shard}, which is not open");
         match *event {
             Event::Opened { shard, ref log, ref object } => self.open_log(shard, log, object)?,
@@ -75,16 +99,17 @@ impl LedgerState {
             }
             Event::Retention { retention_ms, usage_retention_ms, locked } => {
                 let new = [
-                    retention(false, retention_ms),
-                    retention(true, usage_retention_ms.unwrap_or(u64::MAX)),
+                    retention(RetentionScope::Default, Some(retention_ms)),
+                    retention(RetentionScope::Usage, usage_retention_ms.or(Some(u64::MAX))),
                 ];
-                self.set_retentions(new, locked)?;
+                self.set_retentions(&new, at_ms, locked)?;
+            }
+            Event::NamespaceRetention { ref namespace, retention_ms } => {
+                let new = retention(RetentionScope::Namespace(namespace.clone()), retention_ms);
+                self.set_retentions(&[new], at_ms, self.is_locked)?;
             }
             // Entries may have expired by a later date than the clock shows from now on.
-            Event::ClockMoved { confirmed_time, .. } => {
-                self.past_cutoffs_ms =
-                    [false, true].map(|is_usage| self.cutoff_ms(is_usage, confirmed_time));
-            }
+            Event::ClockMoved { confirmed_time, .. } => self.store_cutoffs(&[], confirmed_time),
             _ => {}
         }
         Ok(())
@@ -104,30 +129,45 @@ impl LedgerState {
         Ok(())
     }
 
-    fn set_retentions(&mut self, new: [Retention; 2], locked: bool) -> Result<(), String> {
+    fn set_retentions(
+        &mut self,
+        new: &[Retention],
+        at_ms: u64,
+        locked: bool,
+    ) -> Result<(), String> {
+        let default_ms = self.retention_ms_before(&RetentionScope::Default, u64::MAX);
         let is_shorter = |new: &Retention| {
-            Some(new.retention_ms) < self.retention_ms_before(new.is_usage, new.event)
+            new.retention_ms.or(default_ms) < self.retention_ms_before(&new.scope, new.event)
         };
         if self.is_locked && (new.iter().any(is_shorter) || !locked) {
             return Err("it undoes a locked retention".to_owned());
         }
         self.is_locked = locked;
-        self.past_cutoffs_ms = new.map(|new| self.cutoff_ms(new.is_usage, new.at_ms));
-        self.retentions.extend(new);
+        self.store_cutoffs(new, at_ms);
+        self.retentions.extend_from_slice(new);
         Ok(())
     }
 
+    /// Stores the cutoffs at `now_ms`, for all known scopes and those of `new`.
+    fn store_cutoffs(&mut self, new: &[Retention], now_ms: u64) {
+        let scopes = self.past_cutoffs_ms.keys().chain(new.iter().map(|new| &new.scope));
+        self.past_cutoffs_ms = scopes.map(|it| (it.clone(), self.cutoff_ms(it, now_ms))).collect();
+    }
+
     /// Returns the retention in ms that applied just before the event with this index; `None` if none was set yet.
-    pub fn retention_ms_before(&self, is_usage: bool, event: u64) -> Option<u64> {
+    pub fn retention_ms_before(&self, scope: &RetentionScope, event: u64) -> Option<u64> {
         let earlier = &self.retentions[..self.retentions.partition_point(|set| set.event < event)];
-        earlier.iter().rfind(|set| set.is_usage == is_usage).map(|set| set.retention_ms)
+        let find = |scope: &_| earlier.iter().rfind(|set| set.scope == *scope)?.retention_ms;
+        find(scope).or_else(|| find(&RetentionScope::Default))
     }
 
     /// Returns the time of the newest entry that may have expired by `now_ms`, under the current retention or an earlier
     /// one; `None` if no entry may have. Both times are in ms since the Unix epoch.
-    pub fn cutoff_ms(&self, is_usage: bool, now_ms: u64) -> Option<u64> {
-        let retention_ms = self.retention_ms_before(is_usage, u64::MAX)?;
-        now_ms.checked_sub(retention_ms).max(self.past_cutoffs_ms[usize::from(is_usage)])
+    pub fn cutoff_ms(&self, scope: &RetentionScope, now_ms: u64) -> Option<u64> {
+        let retention_ms = self.retention_ms_before(scope, u64::MAX)?;
+        let past = &self.past_cutoffs_ms;
+        let past_ms = past.get(scope).or(past.get(&RetentionScope::Default));
+        now_ms.checked_sub(retention_ms).max(past_ms.copied().flatten())
     }
 }
 
@@ -144,14 +184,42 @@ mod tests {
             locked: false,
         };
         state.apply(0, 100, &retention(10)).unwrap();
-        assert_eq!([false, true].map(|is_usage| state.cutoff_ms(is_usage, 150)), [Some(140), None]);
+        assert_eq!(
+            [RetentionScope::Default, RetentionScope::Usage]
+                .map(|scope| state.cutoff_ms(&scope, 150)),
+            [Some(140), None]
+        );
         state.apply(1, 200, &retention(500)).unwrap();
-        assert_eq!(state.cutoff_ms(false, 300), Some(190));
+        assert_eq!(state.cutoff_ms(&RetentionScope::Default, 300), Some(190));
         let set_back = Event::ClockMoved { from_time: 900, to_time: 300, confirmed_time: 800 };
         state.apply(2, 300, &set_back).unwrap();
         assert_eq!(
-            [400, 1000].map(|now_ms| state.cutoff_ms(false, now_ms)),
+            [400, 1000].map(|now_ms| state.cutoff_ms(&RetentionScope::Default, now_ms)),
             [Some(300), Some(500)]
         );
+    }
+
+    #[test]
+    fn the_lock_protects_the_effective_retention_of_each_namespace() {
+        let bank = RetentionScope::for_log("2027-01-09", &"ab".repeat(24));
+        let own =
+            |retention_ms| Event::NamespaceRetention { namespace: "ab".repeat(8), retention_ms };
+        let lock = |retention_ms| Event::Retention {
+            retention_ms,
+            usage_retention_ms: None,
+            locked: true,
+        };
+        let mut state = LedgerState::default();
+        state.apply(0, 0, &lock(30)).unwrap();
+        assert!(state.apply(1, 0, &own(Some(29))).is_err());
+        state.apply(1, 100, &own(Some(700))).unwrap();
+        assert_eq!(
+            [1, 2].map(|event| state.retention_ms_before(&bank, event)),
+            [Some(30), Some(700)]
+        );
+        assert_eq!([200, 1000].map(|now_ms| state.cutoff_ms(&bank, now_ms)), [Some(70), Some(300)]);
+        assert!(state.apply(2, 100, &own(None)).is_err());
+        state.apply(2, 100, &lock(700)).unwrap();
+        state.apply(3, 100, &own(None)).unwrap();
     }
 }

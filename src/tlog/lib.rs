@@ -50,7 +50,7 @@ pub use entry::{
     redacted_text,
 };
 pub use event::{Event, Head, LEDGER, RedactedEntry, Signer, Signers};
-pub use ledger::{LedgerState, OpenLog, Retention};
+pub use ledger::{LedgerState, OpenLog, Retention, RetentionScope};
 pub use note::{CLOCK_TOLERANCE_MS, KeyKind, SecretKey, Signature, VerifierKey};
 pub use origin::{Origin, USAGE_TITLE, escape_name};
 pub use proof::Proof;

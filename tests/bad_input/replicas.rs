@@ -113,8 +113,10 @@ fn limits() -> BoxedStrategy<Limits> {
 fn frequent_operation() -> BoxedStrategy<Operation> {
     let by_limit = prop_oneof![2 => limits().prop_map(CheckLimits::Own), 1 => identifier().prop_map(CheckLimits::Policy)];
     let cost = prop_oneof![4 => Just(1), 1 => number()].prop_map(Cost::new);
-    let check = (object(), identifier(), cost, by_limit)
-        .prop_map(|(object, identifier, cost, limits)| Check { object, identifier, cost, limits });
+    let check =
+        (object(), identifier(), cost, by_limit).prop_map(|(object, identifier, cost, limits)| {
+            Check { object, identifier, cost, limits, entry: None }
+        });
     let reserve = prop::option::of((0..2u8, number()).prop_map(|(client, ttl_ms)| {
         let on_expiry = if client == 0 { OnExpiry::Release } else { OnExpiry::Charge };
         Reserve { client: [client; 16], ttl_ms, on_expiry }
@@ -141,6 +143,7 @@ fn frequent_operation() -> BoxedStrategy<Operation> {
             object,
             identifier,
             amount: Cost::new(amount),
+            entry: None,
         })
     });
     let value = || prop::option::of(prop::sample::select(vec!["", "a", "é"]).prop_map(Box::from));
@@ -277,7 +280,8 @@ fn billed_operation() -> BoxedStrategy<Operation> {
     let operation = |(amount, at_ms, kind): (u64, Option<u64>, u8)| {
         let object = ObjectRef { namespace: NAMESPACE, id: ObjectId([0; 16]), name: None };
         let (limits, author) = (CheckLimits::Policy(NAME.into()), None);
-        let check = Check { object, identifier: NAME.into(), cost: Cost::new(amount), limits };
+        let check =
+            Check { object, identifier: NAME.into(), cost: Cost::new(amount), limits, entry: None };
         let grant = |action| {
             let [type_, identifier, id] = [NAME; 3].map(String::from);
             let (namespace, author) = (NAMESPACE, None);
@@ -297,6 +301,7 @@ fn billed_operation() -> BoxedStrategy<Operation> {
                 object: check.object,
                 identifier: check.identifier,
                 amount: check.cost,
+                entry: None,
             }),
             4 => grant(GrantAction::Create(NewGrant {
                 limit: NAME.into(),
@@ -415,7 +420,7 @@ fn quotas() -> impl Strategy<Value = Quotas> {
     let quota = (object(), bytes, prop::option::of(number()), exempt);
     let quota = quota.prop_map(|(object, bytes_max, objects_max, exempt)| {
         let object_max_bytes = Some(bytes_max);
-        (object.namespace, Quota { object_max_bytes, objects_max, exempt })
+        (object.namespace, Quota { object_max_bytes, objects_max, exempt, retention_ms: None })
     });
     prop::collection::vec(quota, 0..3).prop_map(|quotas| quotas.into_iter().collect())
 }

@@ -394,6 +394,7 @@ fn messages() -> Vec<Seed> {
     };
     let denials = vec![(Namespace::new("n").object("api:acme"), denials)];
     add("denied", reply(tallykeep_http::calls::DENIALS.kind()), encoded(&denials));
+    add("stored-denials", reply(tallykeep_http::calls::STORE_DENIALS.kind()), encoded(&true));
     let activity = tallykeep_http::calls::ACTIVITY.kind();
     add("activity", activity, encoded(&Some(Namespace::new("n").id())));
     let ranked = tallykeep_propose::LimiterDenials {
@@ -590,7 +591,12 @@ fn values() -> Vec<Seed> {
     let namespace = Namespace::new("n").id();
     let usage = BTreeMap::from([(namespace, NamespaceSize { objects: 2, bytes: 300 })]);
     add("usage", 17, encoded(&usage));
-    let quota = Quota { object_max_bytes: Some(70_000), objects_max: Some(9), exempt: None };
+    let quota = Quota {
+        object_max_bytes: Some(70_000),
+        objects_max: Some(9),
+        exempt: None,
+        retention_ms: None,
+    };
     let quotas = Quotas::from([(namespace, quota)]);
     let idempotency = KeySettings { retention_ms: 100, responses_max: 9 };
     let settings = Settings {
@@ -659,7 +665,7 @@ fn store_with_session() -> Memory {
 fn check(requests: u64, window_ms: u64) -> Check {
     let object = Namespace::new("script-RateLimiter").object("wix:a");
     let limits = CheckLimits::Own(Limit::new(requests, window_ms).into());
-    Check { object, identifier: "a".to_owned(), cost: Cost::default(), limits }
+    Check { object, identifier: "a".to_owned(), cost: Cost::default(), limits, entry: None }
 }
 
 fn reset() -> Operation {
@@ -714,6 +720,7 @@ fn subscription() -> Vec<Operation> {
             identifier: identifier.clone(),
             amount: Cost::new(2),
             scope: RefundScope::Billed { type_: type_.clone(), at_ms: Some(1_000), author: None },
+            entry: None,
         }),
         grant(GrantAction::Revoke { amount: 10 }),
     ]

@@ -52,7 +52,7 @@ fn object(name: &str, key: u64) -> ObjectRef {
 fn check(name: &str, key: u64, requests: u64, window_ms: u64) -> Check {
     let (object, identifier) = (object(name, key), format!("client-{key}"));
     let limits = CheckLimits::Own(Limit::new(requests, window_ms).into());
-    Check { object, identifier, cost: Cost::default(), limits }
+    Check { object, identifier, cost: Cost::default(), limits, entry: None }
 }
 
 pub fn count_check(key: u64) -> Check {
@@ -98,7 +98,7 @@ pub fn commit(id: [u8; 16]) -> Operation {
     let namespace = reserved_check(0).object.namespace;
     let settlement =
         Settlement::Commit { cost: Some(Cost::new(actual_cost(&id))), is_failed: false };
-    Operation::Settle(Settle { namespace, object: None, id, settlement, author: None })
+    Operation::Settle(Settle { namespace, object: None, id, settlement, author: None, entry: None })
 }
 
 pub fn reset(key: u64) -> Operation {
@@ -113,6 +113,7 @@ pub fn refund(key: u64) -> Operation {
         object,
         identifier,
         amount: Cost::new(REFUND_AMOUNT),
+        entry: None,
     })
 }
 

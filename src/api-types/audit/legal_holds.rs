@@ -20,6 +20,12 @@ pub struct NewLegalHold {
     /// The time of the last entry to keep, in ms since the Unix epoch.
     #[serde(default, with = "NotNull::<TimeMs>", skip_serializing_if = "Option::is_none")]
     pub end_time: Option<TimeMs>,
+    /// The only binding whose entries are kept; by default all.
+    #[serde(default, with = "NotNull::<Name>", skip_serializing_if = "Option::is_none")]
+    pub binding: Option<Name>,
+    /// Confirms that the hold also keeps the entries of other bindings, which have the same objects.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirm: bool,
 }
 
 /// An active legal hold.
@@ -36,6 +42,9 @@ pub struct LegalHold {
     pub start_time: u64,
     /// The time of the last entry that is kept, in ms since the Unix epoch.
     pub end_time: u64,
+    /// The only bindings whose entries are kept, or their namespace in hex if none is configured. Missing for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bindings: Vec<String>,
 }
 
 /// The active legal holds, ordered by name.

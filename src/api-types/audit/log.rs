@@ -39,13 +39,16 @@ with_read_filter! {
         pub by: Option<String>,
         /// Group the counts by intervals of this length, in ms. Intervals are aligned to the Unix epoch.
         pub interval_ms: Option<Integer<1, TIME_MS_MAX>>,
+        /// Also add up the whole numbers at this path, such as `_billed.amounts.tokens`. A path is as in `details`.
+        #[schemars(pattern(r"^([^./!<>]|[^./][\s\S]*[^.!<>])$"), length(max = 512))]
+        pub sum: Option<String>,
         /// The `cursor` from the previous response to the same `/count` request.
         #[schemars(length(max = CURSOR_CHARS_MAX))]
         pub cursor: Option<String>,
     }
 }
 
-/// A page of entry counts. To get the full counts, repeat the request with each returned cursor, and add up the counts
+/// A page of entry counts. To get the full counts, repeat the request with each returned cursor, and add up the counts and sums
 /// that have the same `time` and `value`.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -54,6 +57,13 @@ pub struct Counts {
     pub counts: Vec<GroupCount>,
     /// The sum of the counts on this page.
     pub total: u64,
+    /// The exact sum of the whole numbers at the path `sum`. Missing without `sum`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i64>")]
+    pub sum: Option<i128>,
+    /// The number of entries that have no whole number at that path. Missing without `sum`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unsummed: Option<u64>,
     /// The cursor for the next page. Missing on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
@@ -63,6 +73,10 @@ pub struct Counts {
     /// Entries up to this time, in ms since the Unix epoch, may be only in the archive, and are then not counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived_until: Option<u64>,
+    /// In `tallykeep.denials`, on the first page: the number of denials in this time range that the record has left out.
+    /// Missing if there are none.
+    #[serde(rename = "denialsLeftOut", skip_serializing_if = "Option::is_none")]
+    pub denials_left_out: Option<u64>,
 }
 
 /// The number of entries in one group: one time interval and one value of the field in `by`.
@@ -77,6 +91,13 @@ pub struct GroupCount {
     pub value: Option<Box<RawValue>>,
     /// The number of entries.
     pub count: u64,
+    /// The exact sum of the whole numbers at the path `sum`. Missing without `sum`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i64>")]
+    pub sum: Option<i128>,
+    /// The number of entries that have no whole number at that path. Missing without `sum`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unsummed: Option<u64>,
 }
 
 /// The order of entries.
@@ -109,6 +130,10 @@ pub struct Page {
     /// range includes such entries.
     #[serde(rename = "archivedUntil", skip_serializing_if = "Option::is_none")]
     pub archived_until: Option<u64>,
+    /// In `tallykeep.denials`, on the first page: the number of denials in this time range that the record has left out.
+    /// Missing if there are none.
+    #[serde(rename = "denialsLeftOut", skip_serializing_if = "Option::is_none")]
+    pub denials_left_out: Option<u64>,
 }
 
 /// The response to `/log`: the entry was stored.

@@ -35,7 +35,7 @@ pub const HOW_TO_CONFIRM: &str = " To confirm, ";
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"revision": 3, "retentionMs": 2_592_000_000_u64, "retentionLocked": false,
-    "usageRetentionMs": 34_560_000_000_u64,
+    "usageRetentionMs": 34_560_000_000_u64, "bindingRetentionsMs": {}, "denialRetentionMs": 604_800_000,
     "archiveUrl": "s3://audit-logs/prod", "idempotencyRetentionMs": 86_400_000, "idempotencyResponsesMax": 20_000_000,
     "quotas": {"RATE_LIMITER": {"objectMaxBytes": 134_217_728, "objectsMax": null}}}))]
 pub struct Settings {
@@ -45,6 +45,12 @@ pub struct Settings {
     pub retention_ms: u64,
     /// How long usage statements are kept, in ms.
     pub usage_retention_ms: u64,
+    /// How long the entries of each binding with its own retention are kept, in ms. A namespace that no binding names any more
+    /// is listed in hex.
+    #[serde(default)]
+    pub binding_retentions_ms: BTreeMap<String, u64>,
+    /// How long the record of denials is kept, in ms; null if it is switched off.
+    pub denial_retention_ms: Option<u64>,
     /// Whether the retention periods can only be increased.
     pub retention_locked: bool,
     /// Where the audit logs are archived; null if there is no archive.
@@ -78,6 +84,14 @@ pub struct SettingsChange {
     /// How long usage statements are kept, in ms. A shorter time needs `confirm`.
     #[serde(default, with = "NotNull::<RetentionMs>", skip_serializing_if = "Option::is_none")]
     pub usage_retention_ms: Option<RetentionMs>,
+    /// Changes of the bindings' own retentions, in ms. Null returns a binding to `retentionMs`. A shorter time needs `confirm`,
+    /// as does a binding that shares its objects with another.
+    #[serde(deserialize_with = "not_empty", skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("minProperties" = 1))]
+    pub binding_retentions_ms: BTreeMap<String, Option<RetentionMs>>,
+    /// How long the record of denials is kept, in ms. Null switches it off, and deletes it.
+    #[serde(deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
+    pub denial_retention_ms: Option<Option<RetentionMs>>,
     /// Whether the retention periods are locked, so that they can only be increased. Locking cannot be undone, so it
     /// needs `confirm`. Each later change of a locked retention also needs `confirm`.
     #[serde(default, with = "NotNull::<bool>", skip_serializing_if = "Option::is_none")]

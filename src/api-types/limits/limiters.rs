@@ -13,7 +13,7 @@ use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
 use tallykeep_primitives::present::NotNull;
 use tallykeep_primitives::usage::Returned;
 
-use crate::{Plan, Problem};
+use crate::{AttachedEntry, Plan, Problem};
 
 /// The body of `/check`. Unknown fields are rejected, unless the check has a `config`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -37,6 +37,17 @@ pub struct Check {
     /// Other requests imply this, as does a `cost` above 0.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub strict: bool,
+    /// An audit entry, as for `/log`, that is stored together with the bill if the cost is counted. Requires the scope `log` too.
+    #[serde(default, with = "NotNull::<AttachedEntry>", skip_serializing_if = "Option::is_none")]
+    pub entry: Option<AttachedEntry>,
+    /// The binding that stores `entry`; by default the one that `/log` writes to.
+    #[serde(
+        default,
+        with = "NotNull::<Name>",
+        rename = "entryBinding",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub entry_binding: Option<Name>,
 }
 
 /// The body of `/charge`.
@@ -58,6 +69,17 @@ pub struct Charge {
     /// metered limits of the policy, in the period of that time.
     #[serde(default, with = "NotNull::<TimeMs>")]
     pub time: Option<TimeMs>,
+    /// An audit entry, as for `/log`, that is stored together with the bill if the cost is counted. Requires the scope `log` too.
+    #[serde(default, with = "NotNull::<AttachedEntry>", skip_serializing_if = "Option::is_none")]
+    pub entry: Option<AttachedEntry>,
+    /// The binding that stores `entry`; by default the one that `/log` writes to.
+    #[serde(
+        default,
+        with = "NotNull::<Name>",
+        rename = "entryBinding",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub entry_binding: Option<Name>,
 }
 
 /// The body of `/reset`. Unknown fields are rejected if it has a `type` or a `limit`, but no `config`.
@@ -372,6 +394,17 @@ pub struct Settlement {
     /// Only for a commit: whether the work failed, as in `/reservations/{reservation}/commit`.
     #[serde(default)]
     pub failed: bool,
+    /// An audit entry, as for `/log`, that is stored together with the bill of a commit. Requires the scope `log` too.
+    #[serde(default, with = "NotNull::<AttachedEntry>", skip_serializing_if = "Option::is_none")]
+    pub entry: Option<AttachedEntry>,
+    /// The binding that stores `entry`; by default the one that `/log` writes to.
+    #[serde(
+        default,
+        with = "NotNull::<Name>",
+        rename = "entryBinding",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub entry_binding: Option<Name>,
 }
 
 /// How a reservation ends.
@@ -412,6 +445,17 @@ pub struct Commit {
     /// Whether the work failed. Metered limits, and those that the reserved cost names, then default to a cost of 0.
     #[serde(default)]
     pub failed: bool,
+    /// An audit entry, as for `/log`, that is stored together with the bill of the commit. Requires the scope `log` too.
+    #[serde(default, with = "NotNull::<AttachedEntry>", skip_serializing_if = "Option::is_none")]
+    pub entry: Option<AttachedEntry>,
+    /// The binding that stores `entry`; by default the one that `/log` writes to.
+    #[serde(
+        default,
+        with = "NotNull::<Name>",
+        rename = "entryBinding",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub entry_binding: Option<Name>,
 }
 
 /// The body of `/reservations/{reservation}/extend`.
@@ -514,6 +558,17 @@ pub struct Refund {
     /// refunded, in the period of that time. Requires the scope `billing`.
     #[serde(default, with = "NotNull::<TimeMs>", skip_serializing_if = "Option::is_none")]
     pub time: Option<TimeMs>,
+    /// An audit entry, as for `/log`, that is stored together with the bill if anything is refunded. Requires the scope `log` too.
+    #[serde(default, with = "NotNull::<AttachedEntry>", skip_serializing_if = "Option::is_none")]
+    pub entry: Option<AttachedEntry>,
+    /// The binding that stores `entry`; by default the one that `/log` writes to.
+    #[serde(
+        default,
+        with = "NotNull::<Name>",
+        rename = "entryBinding",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub entry_binding: Option<Name>,
 }
 
 /// The result of a refund.
@@ -587,17 +642,20 @@ pub struct LimitCount {
     pub overage: Option<u64>,
 }
 
-/// The denials of one identifier that the nodes remember.
+/// The latest denials of one identifier.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Denials {
     /// The denials, newest first.
     pub denials: Vec<Denial>,
-    /// The nodes that did not respond, and whose denials are missing.
+    /// The nodes that did not respond, and whose denials of the last minute are missing.
     pub unreachable_nodes: Vec<u64>,
+    /// The number of denials, of any identifiers, that the record has left out.
+    #[serde(default)]
+    pub denials_left_out: u64,
 }
 
-/// The requests that one limit has denied for one reason.
+/// The requests that one limit has denied for one reason, without a pause of ten minutes.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"binding": "RATE_LIMITER", "name": "api:acme", "id": crate::cluster::objects::EXAMPLE_ID,
@@ -610,7 +668,7 @@ pub struct Denial {
     pub name: Option<String>,
     /// The object's id.
     pub id: String,
-    /// The limit's name; null for a block, an unnamed limit, and a single limit that is neither metered nor soft.
+    /// The limit's name; null for a block and an unnamed limit.
     pub limit: Option<String>,
     /// Why the requests were denied.
     pub reason: DenialReason,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use tallykeep_machine::audit::{ledger, redaction, store};
+use tallykeep_machine::audit::{denials, ledger, redaction, store};
 use tallykeep_machine::{Table, keys};
 use tallykeep_primitives::codec::Format;
 use tallykeep_query::Redaction;
@@ -103,8 +103,15 @@ async fn plan_job(node: &Node) -> io::Result<Option<Job>> {
         return Ok(None);
     }
     let (snapshot, shard) = shards::read(node, &ledger::object_ref(), ledger::NUMBER)?;
-    let redactions =
-        blocking(move || tallykeep_query::redactions(&*snapshot, erased.ledger)).await?;
+    let list = move || {
+        let mut redactions = tallykeep_query::redactions(&*snapshot, erased.ledger)?;
+        for shard in denials::list_redacted_shards(&*snapshot)? {
+            let ends = [shard.first_sequence, shard.next_sequence - 1];
+            redactions.extend(ends.map(|index| Redaction { shard: shard.number, index }));
+        }
+        Ok(redactions)
+    };
+    let redactions = blocking(list).await?;
     let done = ErasureProgress { state, ledger: shard.next_sequence, erasure };
     Ok(Some(Job { ranges: ranges_to_compact(&redactions), entries: redactions.len(), done }))
 }

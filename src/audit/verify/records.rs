@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
 use tallykeep_primitives::time::format_millis;
-use tallykeep_tlog::{CLOCK_TOLERANCE_MS, Event, Head, Leaf, LedgerState, USAGE_TITLE};
+use tallykeep_tlog::{CLOCK_TOLERANCE_MS, Event, Head, Leaf, LedgerState, RetentionScope};
 
 use super::times::{WitnessTimes, non_import_head};
 
@@ -62,6 +62,8 @@ pub(super) struct EventTime {
 
 struct Hold {
     name: String,
+    /// The only namespace that the legal hold protects, in hex; empty for all.
+    namespace: String,
     /// The time range of the entries that the legal hold protects.
     times_ms: RangeInclusive<u64>,
     /// The indexes of the events during which the legal hold is in force.
@@ -145,8 +147,12 @@ impl Records {
                 }
             }
             Event::Held { hold: name, start_time, end_time } => {
+                let (namespace, times_ms) = (String::new(), start_time..=end_time);
+                self.holds.push(Hold { name, namespace, times_ms, events: now.event..u64::MAX });
+            }
+            Event::NamespaceHeld { namespace, hold: name, start_time, end_time } => {
                 let times_ms = start_time..=end_time;
-                self.holds.push(Hold { name, times_ms, events: now.event..u64::MAX });
+                self.holds.push(Hold { name, namespace, times_ms, events: now.event..u64::MAX });
             }
             Event::Released { hold: name } => {
                 for hold in self.holds.iter_mut().filter(|hold| hold.name == name) {
@@ -156,6 +162,7 @@ impl Records {
             }
             Event::Cluster { incarnation } => self.incarnations.push((now.at_ms, incarnation)),
             Event::Retention { .. }
+            | Event::NamespaceRetention { .. }
             | Event::Reopened { .. }
             | Event::ClockMoved { .. }
             | Event::ClockConfirmed { .. }
@@ -169,7 +176,7 @@ impl Records {
 
     /// Returns the retention in ms that applied to a log just before an event.
     fn retention_ms_before(&self, log: &Log, event: u64) -> Option<u64> {
-        self.state.retention_ms_before(log.title.starts_with(USAGE_TITLE), event)
+        self.state.retention_ms_before(&RetentionScope::for_log(&log.title, &log.object), event)
     }
 
     fn log_mut(&mut self, shard: u64) -> &mut Log {
@@ -195,7 +202,9 @@ impl Records {
     fn check_entry_not_held(&self, log: &Log, index: u64, event: u64) -> Result<(), String> {
         let Some(head) = log.head_covering(index.saturating_add(1)) else { return Ok(()) };
         let times_ms = [head.first_time.unwrap_or(0), head.last_time];
-        self.reject_if_held(index, event, |held_ms| times_ms.iter().all(|ms| held_ms.contains(ms)))
+        self.reject_if_held(log, index, event, |held_ms| {
+            times_ms.iter().all(|ms| held_ms.contains(ms))
+        })
     }
 
     /// Adds a head to its log. If the head reports newly expired entries, checks that they were allowed to expire,
@@ -210,7 +219,7 @@ impl Records {
         if head.expired > before {
             // Exclude the new head: its entries may have been appended after the others expired.
             let kept = log.heads.get(first..log.heads.len() - 1).unwrap_or_default();
-            self.check_log_not_held(kept, start < before, (before, now.event))
+            self.check_log_not_held(log, kept, start < before, (before, now.event))
                 .map_err(|why| format!("in the log {}, {why}", log.title))?;
         }
         for (added, Head { size, first_time, last_time, .. }) in &log.heads[first..] {
@@ -246,6 +255,7 @@ impl Records {
     /// some entries of the first head had already expired.
     fn check_log_not_held(
         &self,
+        log: &Log,
         heads: &[(EventTime, Head)],
         mut is_trimmed: bool,
         (index, event): (u64, u64),
@@ -262,7 +272,7 @@ impl Records {
                 _ => first.last_time,
             };
             if last.last_time >= self.since_ms {
-                self.check_holds(index, first_ms..=last.last_time, event)?;
+                self.check_holds(log, index, first_ms..=last.last_time, event)?;
             }
         }
         Ok(())
@@ -282,7 +292,7 @@ impl Records {
             log.find_first_head(|head| head.size > index).1.map_or(u64::MAX - 1, |head| head.event);
         [event, event.max(added)]
             .into_iter()
-            .try_for_each(|event| self.check_holds(index, at_ms..=at_ms, event))
+            .try_for_each(|event| self.check_holds(log, index, at_ms..=at_ms, event))
     }
 
     /// Returns the earliest time to which the clock was set back during `events`, if it was set back.
@@ -356,7 +366,7 @@ impl Records {
         if added.at_ms.max(*times_ms.end()) < self.since_ms {
             return Ok(());
         }
-        self.check_holds(index, times_ms.clone(), expired.event)?;
+        self.check_holds(log, index, times_ms.clone(), expired.event)?;
         let retention = self.retention_ms_before(log, expired.event);
         // An entry from before the clock was set back is not younger than the ones after it, whatever its time.
         let at_ms = self
@@ -384,11 +394,12 @@ impl Records {
     /// error.
     fn check_holds(
         &self,
+        log: &Log,
         index: u64,
         times_ms: RangeInclusive<u64>,
         event: u64,
     ) -> Result<(), String> {
-        self.reject_if_held(index, event, |held_ms| {
+        self.reject_if_held(log, index, event, |held_ms| {
             held_ms.start() <= times_ms.end() && times_ms.start() <= held_ms.end()
         })
     }
@@ -397,11 +408,16 @@ impl Records {
     /// in the error.
     fn reject_if_held(
         &self,
+        log: &Log,
         index: u64,
         event: u64,
         covers: impl Fn(&RangeInclusive<u64>) -> bool,
     ) -> Result<(), String> {
-        let keeps = |hold: &&Hold| hold.events.contains(&event) && covers(&hold.times_ms);
+        let keeps = |hold: &&Hold| {
+            hold.events.contains(&event)
+                && log.object.starts_with(&hold.namespace)
+                && covers(&hold.times_ms)
+        };
         match self.holds.iter().find(keeps) {
             Some(hold) => {
                 Err(format!("entry {} was removed during the legal hold {}", index + 1, hold.name))

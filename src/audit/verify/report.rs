@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tallykeep_primitives::duration::format_ms;
 use tallykeep_primitives::time::format_millis;
-use tallykeep_tlog::{Checkpoint, Cosignature, Origin, Retention};
+use tallykeep_tlog::{Checkpoint, Cosignature, Origin, Retention, RetentionScope};
 
 use super::Period;
 use super::check::{LogStats, Receipt, Trust, VerifiedFiles, VerifiedLog};
@@ -160,16 +160,21 @@ impl Report<'_> {
                 format_millis(*to_ms)
             ));
         }
-        for &Retention { event, at_ms, is_usage, retention_ms } in &records.state.retentions {
-            let before_ms = records.state.retention_ms_before(is_usage, event);
-            let Some(before_ms) = before_ms.filter(|ms| retention_ms < *ms) else { continue };
-            let which = if is_usage { "usage " } else { "" };
-            let from = format_ms(before_ms);
-            let to = format_ms(retention_ms);
-            let at = format_millis(at_ms);
-            lines.push(format!(
-                "Note: the {which}retention was shortened from {from} to {to} at {at}."
-            ));
+        for Retention { event, at_ms, scope, .. } in &records.state.retentions {
+            let [before_ms, after_ms] =
+                [*event, event + 1].map(|event| records.state.retention_ms_before(scope, event));
+            let (Some(before_ms), Some(after_ms)) = (before_ms, after_ms) else { continue };
+            let change = match scope {
+                RetentionScope::Namespace(namespace) => {
+                    format!("retention of the logs at {}… was changed", namespace.escape_debug())
+                }
+                _ if before_ms <= after_ms => continue,
+                RetentionScope::Usage => "usage retention was shortened".to_owned(),
+                RetentionScope::Default => "retention was shortened".to_owned(),
+            };
+            let [from, to] = [before_ms, after_ms].map(format_ms);
+            let at = format_millis(*at_ms);
+            lines.push(format!("Note: the {change} from {from} to {to} at {at}."));
         }
         for (at_ms, name) in &records.releases {
             lines.push(format!(

@@ -18,7 +18,7 @@ use tallykeep_runtime::partial::{PartialFile, check_overwrite};
 
 use super::filters::Filters;
 use super::import::Format;
-use super::query::warn_if_partial;
+use super::query::{warn_if_left_out, warn_if_partial};
 use crate::nodes::Nodes;
 use crate::target::Target;
 use crate::terminal::{open_stdout, progress_bar, sanitize};
@@ -211,9 +211,10 @@ impl Export {
     }
 }
 
-/// Warns of the entries that an export with the archive leaves out.
+/// Warns of the entries that an export leaves out.
 fn warn_of_omissions(stream: &Stream) {
     let parse_header = |name| stream.header(name)?.parse::<u64>().ok();
+    warn_if_left_out(parse_header("x-denials-left-out"));
     if let Some(at) = parse_header("x-restore-time").map(time::format_millis) {
         errln!(
             "warning: the cluster was restored at {at}, and this export lacks any entries that were lost then, even if \

@@ -5,9 +5,11 @@ use std::ops::RangeInclusive;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use tallykeep_api_types as api;
 use tallykeep_client::{Client, Export, Filter, Format, Request};
+use tallykeep_tlog::{LedgerState, RetentionScope};
 
 use crate::bounds::IMPORT_TIMEOUT;
 use crate::pages::Pager;
@@ -74,33 +76,33 @@ impl ClusterLogs {
         Ok(Self { client, logs })
     }
 
-    /// Returns a predicate that is true if an entry with the given timestamp (Unix time in ms) has expired. The
+    /// Returns a predicate that is true if an entry with the given scope and timestamp (Unix time in ms) has expired. The
     /// predicate considers the confirmed time on the cluster's clock, the legal holds, and any shorter retention period
     /// that applied earlier.
     ///
     /// # Errors
     /// If the ledger, the clock or the holds cannot be read.
-    pub async fn fetch_expiry_predicate(&self) -> Result<impl Fn(u64) -> bool + use<>, Error> {
-        let mut until_ms = 0;
-        let mut retention_ms = u64::MAX;
-        let note = |event: Event| {
-            let next_ms = event.details["retentionMs"].as_u64();
-            if let Some(next_ms) = next_ms
-                && event.action == "retention"
+    pub async fn fetch_expiry_predicate(
+        &self,
+    ) -> Result<impl Fn(&RetentionScope, u64) -> bool + use<>, Error> {
+        let mut state = LedgerState::default();
+        let note = |Event { timestamp, action, details }| {
+            if action.ends_with("retention")
+                && let Ok(event) =
+                    serde_json::from_value(json!({"action": action, "details": details}))
             {
-                until_ms = until_ms.max(event.timestamp.saturating_sub(retention_ms));
-                retention_ms = next_ms;
+                // `verify` reports an event that undoes the lock.
+                let _ = state.apply(0, timestamp, &event);
             }
         };
         self.for_each_line(&Request::get(["ledger"]), note).await?;
         let clock: api::Clock =
             self.client.call(&Request::get(["admin", "clock"])).await?.json()?;
         let confirmed_ms = clock.time.saturating_sub(clock.unconfirmed_ms);
-        let until_ms = until_ms.max(confirmed_ms.saturating_sub(retention_ms));
         let api::LegalHolds { holds } =
             self.client.call(&Request::get(["admin", "legal-holds"])).await?.json()?;
-        Ok(move |at_ms| {
-            at_ms <= until_ms
+        Ok(move |scope: &RetentionScope, at_ms| {
+            Some(at_ms) <= state.cutoff_ms(scope, confirmed_ms)
                 && !holds.iter().any(|hold| (hold.start_time..=hold.end_time).contains(&at_ms))
         })
     }

@@ -7,6 +7,7 @@ use tallykeep_client::Request;
 use tallykeep_primitives::bounded::{Name, TimeMs};
 
 use crate::bounds::COMMAND_TIMEOUT;
+use crate::cluster::settings::confirm_if_required;
 use crate::target::parse_segment;
 use crate::terminal::{format_table, to_json};
 use crate::time::{Edge, Time};
@@ -46,6 +47,12 @@ enum Command {
         /// Unix epoch. The hold remains in force after this time, until it is released.
         #[arg(long, value_name = "TIME", value_parser = |text: &str| Time::parse(text, Edge::End))]
         until: Option<Time>,
+        /// Keep only the entries of this binding. An active hold cannot be narrowed to one.
+        #[arg(long, value_name = "BINDING")]
+        binding: Option<Name>,
+        /// Do not ask if other bindings have the same objects.
+        #[arg(long)]
+        yes: bool,
     },
     /// Release a hold. Entries that are past their retention then expire within an hour.
     Release {
@@ -63,12 +70,17 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     match args.command {
         Command::List => {}
-        Command::Put { name, reason, since, until } => {
+        Command::Put { name, reason, since, until, binding, yes } => {
             let until = time::resolve_future(&client, until).await?;
             let time = |ms: Option<u64>| ms.map(TimeMs::new).transpose().map_err(Error::Rejected);
-            let new = NewLegalHold { reason, start_time: time(since)?, end_time: time(until)? };
-            let put = Request::put([PATH[0], PATH[1], &name], to_json(&new));
-            let _: SuccessResponse = client.call(&put).await?.json()?;
+            let (start_time, end_time) = (time(since)?, time(until)?);
+            let new = NewLegalHold { reason, start_time, end_time, binding, confirm: false };
+            let put = |new: &NewLegalHold| Request::put([PATH[0], PATH[1], &name], to_json(new));
+            let mut response = client.call(&put(&new)).await?;
+            if confirm_if_required(&response, yes)? {
+                response = client.call(&put(&NewLegalHold { confirm: true, ..new })).await?;
+            }
+            let _: SuccessResponse = response.json()?;
         }
         Command::Release { name } => {
             let delete = Request::delete([PATH[0], PATH[1], &name]);
@@ -79,9 +91,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
     }
     let LegalHolds { holds } = client.call(&Request::get(PATH)).await?.json()?;
-    let rows = holds.into_iter().map(|LegalHold { name, reason, start_time, end_time }| {
-        [name, time::format_millis(start_time), time::format_millis(end_time), reason]
-    });
-    out!("{}", format_table(["NAME", "FROM", "TO", "REASON"], rows));
+    let rows =
+        holds.into_iter().map(|LegalHold { name, reason, start_time, end_time, bindings }| {
+            let bindings = if bindings.is_empty() { "all".to_owned() } else { bindings.join(",") };
+            [name, time::format_millis(start_time), time::format_millis(end_time), bindings, reason]
+        });
+    out!("{}", format_table(["NAME", "FROM", "TO", "BINDINGS", "REASON"], rows));
     Ok(ExitCode::SUCCESS)
 }

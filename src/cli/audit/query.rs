@@ -62,6 +62,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         query.limit = Some(left.min(COMMAND_PAGE_ENTRIES) as u32);
         let page = client.call(&args.target.route(Request::query(&query))).await?;
         let page: Page = page.json()?;
+        warn_if_left_out(page.denials_left_out);
         // Entries expire continuously, so each page may state a later time.
         if !has_warned {
             warn_if_partial(page.expired_until, page.archived_until);
@@ -93,6 +94,16 @@ pub(crate) fn warn_if_partial(expired_until_ms: Option<u64>, archived_until_ms: 
         errln!(
             "warning: entries up to {until} may be only in the archive, which an operator can read with \
              `tallykeep export --with-archive --since DATE --until {until}`"
+        );
+    }
+}
+
+/// Warns if the record of denials is incomplete in the time range of a search.
+pub(super) fn warn_if_left_out(count: Option<u64>) {
+    if let Some(count) = count {
+        errln!(
+            "warning: {count} denials of that time were left out of the record. To see their types, use \
+             `--action left_out`"
         );
     }
 }

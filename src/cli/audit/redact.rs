@@ -18,6 +18,7 @@ use tallykeep_api_types::{
 use tallykeep_client::{Client, Request};
 use tallykeep_primitives::bounded::{EntryTimeMs, Integer, Name};
 use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
+use tallykeep_primitives::denial;
 use tallykeep_tlog::Event;
 use tallykeep_tlog::archive::EXTENSION;
 use tallykeep_tlog::bundle::{Header, Line};
@@ -251,7 +252,10 @@ async fn check_mentions(client: &Client, args: &Args, mut request: Value) -> boo
     request["mentions"] = json!(true);
     let search = async {
         let mut is_clean = true;
-        for binding in list_log_bindings(client).await? {
+        // A node that the redaction could not reach may have stored its denials since.
+        for binding in
+            list_log_bindings(client).await?.into_iter().chain([denial::BINDING.to_owned()])
+        {
             request["binding"] = json!(binding);
             let found = send_pages(client, args, request.clone(), |_, _| ()).await?;
             if found.redacted + found.held > 0 {

@@ -45,10 +45,16 @@ enum Command {
 #[derive(Clone, Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 #[command(group = clap::ArgGroup::new("quota").multiple(true).requires("binding"))]
+#[command(group = clap::ArgGroup::new("of binding").multiple(true))]
 struct Set {
     /// How long audit entries are kept, such as `90d` or `7years`.
+    ///
+    /// With `--binding`, this sets that binding's own retention, and `none` removes it.
+    #[arg(long, value_name = "DURATION", groups = ["change", "of binding"])]
+    retention: Option<OrNone<DurationMs<RetentionMs>>>,
+    /// How long the record of denials is kept. `none` switches it off, and deletes it.
     #[arg(long, value_name = "DURATION", group = "change")]
-    retention: Option<DurationMs<RetentionMs>>,
+    denial_retention: Option<OrNone<DurationMs<RetentionMs>>>,
     /// How long usage statements are kept.
     #[arg(long, value_name = "DURATION", group = "change")]
     usage_retention: Option<DurationMs<RetentionMs>>,
@@ -65,14 +71,14 @@ struct Set {
     /// The maximum number of responses stored for idempotency keys.
     #[arg(long, value_name = "N", group = "change")]
     idempotency_responses_max: Option<ResponsesMax>,
-    /// The binding whose quota is changed.
-    #[arg(long, value_name = "BINDING", requires = "quota")]
+    /// The binding whose retention or quota is changed.
+    #[arg(long, value_name = "BINDING", requires = "of binding")]
     binding: Option<String>,
     /// The maximum size of one of the binding's objects, or `none`.
-    #[arg(long, value_name = "BYTES", groups = ["change", "quota"])]
+    #[arg(long, value_name = "BYTES", groups = ["change", "quota", "of binding"])]
     object_max_bytes: Option<OrNone<ObjectMaxBytes>>,
     /// The maximum number of the binding's objects, or `none`.
-    #[arg(long, value_name = "N", groups = ["change", "quota"])]
+    #[arg(long, value_name = "N", groups = ["change", "quota", "of binding"])]
     objects_max: Option<OrNone<ObjectsMax>>,
     /// Change the settings only if they have this revision.
     #[arg(long, value_name = "REVISION")]
@@ -118,16 +124,30 @@ async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Res
         object_max_bytes: set.object_max_bytes.map(|max| max.0),
         objects_max: set.objects_max.map(|max| max.0),
     };
-    let change = SettingsChange {
-        retention_ms: set.retention.map(|span| span.0),
+    let to_ms = |OrNone(span): OrNone<DurationMs<_>>| span.map(|span| span.0);
+    let mut change = SettingsChange {
+        denial_retention_ms: set.denial_retention.map(to_ms),
         usage_retention_ms: set.usage_retention.map(|span| span.0),
         retention_locked: set.lock_retention.then_some(true),
         archive_url: set.archive.map(|url| url.0),
         idempotency_retention_ms: set.idempotency_retention.map(|span| span.0),
         idempotency_responses_max: set.idempotency_responses_max,
-        quotas: set.binding.into_iter().map(|binding| (binding, quota)).collect(),
-        confirm: false,
+        ..SettingsChange::default()
     };
+    let refuse = |why: &str| Err(Error::Rejected(why.to_owned()));
+    match (set.binding, set.retention.map(to_ms)) {
+        (None, Some(None)) => return refuse("--retention none: requires --binding"),
+        (None, retention_ms) => change.retention_ms = retention_ms.flatten(),
+        (Some(binding), None) => change.quotas = [(binding, quota)].into(),
+        (Some(binding), Some(ms)) if quota == QuotaChange::default() => {
+            change.binding_retentions_ms = [(binding, ms)].into();
+        }
+        (Some(_), Some(_)) => {
+            return refuse(
+                "--retention with a quota may mean the binding or the cluster: use two commands",
+            );
+        }
+    }
     let send = async |change: &SettingsChange| {
         // Do not retry: if the first attempt succeeded, the retry would fail on the new revision.
         let request = Request::post(PATH, to_json(change)).if_revision(revision).once();
@@ -135,16 +155,27 @@ async fn change_settings(client: &Client, set: Set, revision: u64) -> Result<Res
         client.call(&request).await.map_err(|error| Error::from_single_attempt(error, context))
     };
     let response = send(&change).await?;
+    if !confirm_if_required(&response, set.yes)? {
+        return Ok(response);
+    }
+    send(&SettingsChange { confirm: true, ..change }).await
+}
+
+/// If `response` requires a confirmation, prints the reason, asks unless `is_confirmed`, and returns true.
+///
+/// # Errors
+/// If the operator does not confirm.
+pub(crate) fn confirm_if_required(response: &Response, is_confirmed: bool) -> Result<bool, Error> {
     let problem: serde_json::Value = serde_json::from_slice(response.bytes()).unwrap_or_default();
     if problem["code"] != Code::ConfirmationRequired.as_str() {
-        return Ok(response);
+        return Ok(false);
     }
     let said = problem["detail"].as_str().and_then(|detail| detail.split(HOW_TO_CONFIRM).next());
     errln!("{}", sanitize(said.unwrap_or_default()));
-    if !set.yes && !ask_confirmation() {
+    if !is_confirmed && !ask_confirmation() {
         return Err(Error::Rejected("nothing was changed: confirm with --yes".to_owned()));
     }
-    send(&SettingsChange { confirm: true, ..change }).await
+    Ok(true)
 }
 
 /// Formats the settings as a table, with the names that a configuration file uses.
@@ -159,7 +190,11 @@ fn format_settings(settings: &Settings) -> String {
         row("idempotency.retention", format_ms(settings.idempotency_retention_ms)),
         row("idempotency.responses_max", settings.idempotency_responses_max.to_string()),
         row("usage_retention", format_ms(settings.usage_retention_ms)),
+        row("denial_retention", settings.denial_retention_ms.map_or("none".to_owned(), format_ms)),
     ];
+    for (binding, retention_ms) in &settings.binding_retentions_ms {
+        rows.push(row(&format!("retention of {binding}"), format_ms(*retention_ms)));
+    }
     for (binding, quota) in &settings.quotas {
         rows.push(row(&format!("object_max_bytes of {binding}"), limit(quota.object_max_bytes)));
         rows.push(row(&format!("objects_max of {binding}"), limit(quota.objects_max)));

@@ -14,6 +14,7 @@ use tallykeep_primitives::cost::Cost;
 use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 use tallykeep_primitives::usage::Returned;
 
+use super::entry::EntryOptions;
 use crate::nodes::Nodes;
 use crate::target::Target;
 use crate::terminal::{Output, format_fields, format_optional, format_table, to_body};
@@ -22,6 +23,14 @@ use crate::{Error, errln, exit, terminal, time};
 /// Arguments of `tallykeep check`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Check {
+    #[command(flatten)]
+    check: Counting,
+    #[command(flatten)]
+    entry: EntryOptions,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Counting {
     #[command(flatten)]
     limiter: Limiter,
     /// A limit, such as `100/60s` or `day=1000/24h`; repeat the option for several limits.
@@ -43,19 +52,21 @@ pub struct Check {
 #[derive(Clone, Debug, clap::Args)]
 pub struct Charge {
     #[command(flatten)]
-    check: Check,
+    check: Counting,
     /// When the usage happened, up to 35 days ago. It then counts only in metered limits.
     ///
     /// The time is a duration before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
     #[arg(long, value_parser = time::parse_past)]
     time: Option<u64>,
+    #[command(flatten)]
+    entry: EntryOptions,
 }
 
 /// Arguments of `tallykeep reserve`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Reserve {
     #[command(flatten)]
-    check: Check,
+    check: Counting,
     /// When the reservation expires, such as `30s`. The default is 1m from now.
     #[arg(long = "expires-in", visible_alias = "expires-at", value_name = "TIME")]
     ttl: Option<time::LifetimeMs<TtlMs>>,
@@ -80,6 +91,8 @@ pub struct Refund {
     /// requires the scope `billing`.
     #[arg(long, value_parser = time::parse_past)]
     time: Option<u64>,
+    #[command(flatten)]
+    entry: EntryOptions,
 }
 
 /// Arguments of `tallykeep reset`.
@@ -122,7 +135,7 @@ struct Limiter {
     nodes: Nodes,
 }
 
-impl Check {
+impl Counting {
     fn to_api(&self) -> Result<api::Check, Error> {
         let Self { limiter, limits, cost } = self.clone();
         let config = (!limits.is_empty()).then(|| Limits::new(limits));
@@ -134,6 +147,8 @@ impl Check {
             config,
             cost,
             strict,
+            entry: None,
+            entry_binding: None,
         })
     }
 }
@@ -150,20 +165,21 @@ impl Limiter {
 ///
 /// # Errors
 /// If the cluster rejects the check, or no node responds in time.
-pub async fn check(args: Check) -> Result<ExitCode, Error> {
-    let response = args.limiter.post("check", to_body(&args.to_api()?)).await?;
-    print_decision(&response, args.limiter.output.json, None)
+pub async fn check(Check { check, entry }: Check) -> Result<ExitCode, Error> {
+    let response = check.limiter.post("check", entry.build_body(&check.to_api()?)).await?;
+    print_decision(&response, check.limiter.output.json, None)
 }
 
 /// Counts a request even if it exceeds its limits, and prints the remaining capacity.
 ///
 /// # Errors
 /// See [`check`].
-pub async fn charge(Charge { check, time }: Charge) -> Result<ExitCode, Error> {
+pub async fn charge(Charge { check, time, entry }: Charge) -> Result<ExitCode, Error> {
     let api::Check { identifier, r#type, config, cost, .. } = check.to_api()?;
     let time = time.map(announce_time).transpose()?;
-    let body = api::Charge { identifier, r#type, config, cost, time };
-    let response = check.limiter.post("charge", to_body(&body)).await?;
+    let body =
+        api::Charge { identifier, r#type, config, cost, time, entry: None, entry_binding: None };
+    let response = check.limiter.post("charge", entry.build_body(&body)).await?;
     print_decision(&response, check.limiter.output.json, None)
 }
 
@@ -209,11 +225,12 @@ fn print_decision(
 /// # Errors
 /// If the cluster rejects the request, or no node responds in time.
 pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
-    let Refund { limiter, amount, time } = args;
+    let Refund { limiter, amount, time, entry } = args;
     let Limiter { identifier, kind, .. } = limiter.clone();
     let time = time.map(announce_time).transpose()?;
-    let body = api::Refund { identifier, r#type: kind, amount, time };
-    let response = limiter.post("refund", to_body(&body)).await?;
+    let body =
+        api::Refund { identifier, r#type: kind, amount, time, entry: None, entry_binding: None };
+    let response = limiter.post("refund", entry.build_body(&body)).await?;
     let RefundResponse { refunded, unmatched, metered } = response.json()?;
     let mut text = match &unmatched[..] {
         [] => format!("refunded {refunded}\n"),

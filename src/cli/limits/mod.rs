@@ -1,5 +1,6 @@
 //! Commands for rate limits, policies, plans, terms, reservations and usage.
 
+mod entry;
 pub(crate) mod envoy;
 pub(crate) mod grants;
 pub(crate) mod limiter;

@@ -8,6 +8,7 @@ use tallykeep_primitives::bounded::TtlMs;
 use tallykeep_primitives::bounds::USAGE_LIMIT_MAX;
 use tallykeep_primitives::cost::Cost;
 
+use super::entry::EntryOptions;
 use crate::nodes::Nodes;
 use crate::pages::Pager;
 use crate::target::{Target, parse_segment};
@@ -50,6 +51,8 @@ enum Command {
         /// The work has failed: metered limits, and those that the reserved cost named, count 0 unless `--cost` applies.
         #[arg(long)]
         failed: bool,
+        #[command(flatten)]
+        entry: EntryOptions,
     },
     /// Release the whole reserved amount.
     Release(ReservationArgs),
@@ -101,9 +104,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Show(which) => {
             which.target.route(Request::get(["reservations", &which.reservation]))
         }
-        Command::Commit { which, cost, failed } => {
-            post(which, "commit", to_body(&api::Commit { cost, failed }))
-        }
+        Command::Commit { which, cost, failed, entry } => post(
+            which,
+            "commit",
+            entry.build_body(&api::Commit { cost, failed, ..Default::default() }),
+        ),
         Command::Release(which) => post(which, "release", "{}".to_owned()),
         Command::Extend { which, ttl } => {
             post(which, "extend", to_body(&api::Extend { ttl_ms: Some(ttl.0) }))

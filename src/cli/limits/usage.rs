@@ -1,5 +1,6 @@
 //! `tallykeep usage`: shows the usage of metered limits per identifier and period.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -35,7 +36,7 @@ pub struct Args {
     /// Show only open periods, which are still being counted, or closed ones, which have a statement.
     #[arg(long, value_name = "STATUS", value_parser = ["open", "closed"])]
     period_status: Option<String>,
-    /// Show only open periods that have reached this percentage of their limit.
+    /// Show only open periods that have reached this percentage of their allowance plus their credits.
     #[arg(long, value_name = "PERCENT")]
     min_percent: Option<u64>,
     /// Show only periods whose last moment is at this time or later.
@@ -46,7 +47,7 @@ pub struct Args {
     /// Show only periods whose last moment is at this time or earlier. A date includes that whole day.
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_bound(text, false))]
     until: Option<Parameter>,
-    /// Print one row for each day with usage. The NDJSON format always contains the days.
+    /// Print one row for each day with usage. `--since` and `--until` must then be dates, and select days.
     #[arg(long)]
     by_day: bool,
     /// The output format.
@@ -106,6 +107,17 @@ fn parse_bound(text: &str, is_start: bool) -> Result<Parameter, String> {
     })
 }
 
+/// Returns the date of a bound of `--by-day`, or `default` without one.
+fn to_date(bound: Option<&Parameter>, default: &str) -> Result<String, Error> {
+    match bound {
+        None => Ok(default.to_owned()),
+        Some(("startDate" | "endDate", date)) => Ok(date.clone()),
+        Some(_) => Err(Error::Rejected(
+            "with --by-day, --since and --until must be dates, such as 2027-01-31".to_owned(),
+        )),
+    }
+}
+
 /// Formats a period as one row, or with `by_day` as one row for each day.
 fn to_rows(period: &UsagePeriod, by_day: bool) -> Vec<Vec<Cell<'_>>> {
     let row = period.to_row();
@@ -129,7 +141,17 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         ("status", args.period_status),
         ("minPercent", args.min_percent.map(|percent| percent.to_string())),
     ]);
-    let bounds = args.since.into_iter().chain(args.until);
+    let mut dates = None;
+    let mut until = args.until;
+    if args.by_day {
+        // A period that ends later may contain the last day.
+        let last = to_date(until.take().as_ref(), "9999-12-31")?;
+        dates = Some(to_date(args.since.as_ref(), "")?..=last);
+    }
+    if dates.as_ref().is_some_and(RangeInclusive::is_empty) {
+        return Err(Error::Rejected("the range starts after its end".to_owned()));
+    }
+    let bounds = args.since.into_iter().chain(until);
     let first = bounds.fold(first, |request, (name, value)| request.parameter(name, value));
     let mut table = Table::default();
     let mut pager = Pager::new(first);
@@ -137,7 +159,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         if args.by_day { "type,identifier,limit,date,total" } else { UsagePeriod::COLUMNS };
     let mut header = Some(columns.split(','));
     while let Some(response) = pager.fetch(&client).await? {
-        let UsagePage { periods, cursor } = response.json()?;
+        let UsagePage { mut periods, cursor } = response.json()?;
+        if let Some(dates) = &dates {
+            periods.retain_mut(|UsagePeriod { statement, .. }| {
+                statement.days.retain(|date, _| dates.contains(date));
+                !statement.days.is_empty()
+            });
+        }
         if cursor.is_none() {
             let parse_header = |name| response.header(name)?.parse().ok();
             warn_if_partial(parse_header("x-expired-until"), parse_header("x-archived-until"));

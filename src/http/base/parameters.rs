@@ -106,7 +106,7 @@ parameters! {
         identifier_prefix: Option<Name>,
         /// Only open periods, or only closed ones.
         status: Option<api::UsageStatus>,
-        /// Only open periods that have reached this share of their limit, or have neither an allowance nor credits.
+        /// Only open periods that have reached this share of their allowance plus their spent and unspent credits.
         min_percent: Option<Integer<0, { ALERT_PERCENT_MAX as u64 }>>,
         /// Only periods whose last millisecond is this one or later.
         start_time: Option<TimeMs>,

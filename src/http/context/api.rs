@@ -30,6 +30,7 @@ use crate::bounds::{
     BACKUPS_MAX, CLIENTS_BYTES_MAX, EXPORTS_MAX, FEEDS_WAITING_MAX, HASHES_MAX, INSPECTIONS_MAX,
     LONG_BODIES_MAX, METRICS_MAX, QUERIES_MAX,
 };
+use crate::context::denial_record::DenialWriter;
 use crate::middleware::auth::Guard;
 use crate::middleware::tail::Tail;
 
@@ -79,6 +80,8 @@ pub struct Monitored {
     pub archive_health: watch::Sender<tallykeep_archive::Health>,
     /// The path at which a recovery file would be beside this node's configuration.
     pub recovery_file: Option<PathBuf>,
+    /// Stores the node's denials.
+    pub denials: Option<Arc<DenialWriter>>,
 }
 
 /// The sizes of the resource budgets that all clients share. They are smaller on a node with a memory limit;

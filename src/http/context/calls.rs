@@ -12,10 +12,12 @@ use super::api::Monitored;
 tallykeep_peer::calls! {
     /// Requests the peer's scheduled backups and, from the leader, the errors of the archive.
     COPIES = 96: () => Erasure;
-    /// Requests the denials of an identifier that the peer remembers.
+    /// Requests the denials of an identifier that the peer has yet to store.
     DENIALS = 97: String => Vec<(ObjectRef, Denials)>;
     /// Requests the peer's counts of checks, and its limiters with the most denials, optionally in one namespace.
     ACTIVITY = 98: Option<NamespaceId> => (CheckCounts, Vec<LimiterDenials>);
+    /// Has the peer store its denials now. The reply is false if it cannot.
+    STORE_DENIALS = 99: () => bool;
 }
 
 /// Registers the handlers of these calls.
@@ -26,13 +28,20 @@ pub fn add_routes(
     monitored: &Monitored,
 ) {
     router.register(DENIALS, proposer, async |proposer, _, identifier: String| {
-        Ok(proposer.find_denials(&identifier))
+        Ok(proposer.lock_denials().find(&identifier))
     });
     router.register(ACTIVITY, proposer, async |proposer, _, namespace| {
-        Ok((CheckCounts::read(), proposer.top_denied(namespace, TOP_LIMIT_MAX).1))
+        Ok((proposer.count_checks(), proposer.top_denied(namespace, TOP_LIMIT_MAX).1))
     });
+    router.register(STORE_DENIALS, monitored, async |it, _, ()| Ok(store_denials(&it).await));
     let state = (node.clone(), monitored.clone());
     router.register(COPIES, &state, async |(node, it), _, ()| Ok(report_copies(&node, &it).await));
+}
+
+/// Returns this node's reply to [`STORE_DENIALS`].
+pub(crate) async fn store_denials(monitored: &Monitored) -> bool {
+    let Some(writer) = &monitored.denials else { return true };
+    writer.flush().await.is_ok()
 }
 
 /// Returns this node's reply to [`COPIES`].

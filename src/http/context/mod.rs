@@ -3,6 +3,7 @@
 pub(crate) mod api;
 pub(crate) mod batch;
 pub mod calls;
+pub(crate) mod denial_record;
 pub(crate) mod endpoints;
 pub(crate) mod idempotency;
 pub(crate) mod scope;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 
-use tallykeep_machine::{Field, IdempotencyKey, Namespace, ObjectRef, ShardRef};
+use tallykeep_api_types::AttachedEntry;
+use tallykeep_machine::{Field, IdempotencyKey, Namespace, NewEntry, ObjectRef, ShardRef};
+use tallykeep_primitives::bounded::Name;
 use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::Filter;
 
@@ -13,7 +15,8 @@ use super::api::Api;
 use super::idempotency::{KeyHeader, Scope};
 use crate::base::body::Payload;
 use crate::base::error::{self, Problem};
-use crate::base::json::TenantRule;
+use crate::base::json::{self, TenantRule};
+use crate::bindings::Class;
 use crate::middleware::auth::Restrictions;
 use crate::routing::target::Target;
 
@@ -29,6 +32,7 @@ pub(crate) struct ObjectScope {
     pub(crate) restrictions: Restrictions,
     /// The cluster's command version, as far as this node knows.
     pub(crate) version: u8,
+    api: Arc<Api>,
 }
 
 impl FromRequestParts<Arc<Api>> for ObjectScope {
@@ -52,6 +56,7 @@ impl FromRequestParts<Arc<Api>> for ObjectScope {
             endpoint: route.path,
             restrictions,
             version: api.cluster.progress().borrow().version,
+            api: api.clone(),
         })
     }
 }
@@ -132,6 +137,24 @@ impl ObjectScope {
             Some(object) => ShardRef::Object { object: object.clone(), key },
             None => ShardRef::Day { key },
         }
+    }
+
+    /// Builds the entry that is attached to the operation `action`, for the daily log of `binding`.
+    ///
+    /// # Errors
+    /// If the binding is unknown, or the request's token may not write to it.
+    pub(crate) fn build_entry(
+        &self,
+        action: &str,
+        entry: Option<AttachedEntry>,
+        binding: Option<Name>,
+    ) -> Result<Option<Box<NewEntry>>> {
+        let Some(AttachedEntry(json)) = entry else { return Ok(None) };
+        let binding = self.api.bindings.resolve(Class::AuditLogger, binding.as_deref())?;
+        self.restrictions.check_may_log(&binding.name)?;
+        self.api.guard.record.check_writable(Some(binding.namespace.id()), None)?;
+        let entry = json::parse_attached_entry(json.get(), action, self.restrictions.token_id())?;
+        Ok(Some(entry.into_command(ShardRef::Day { key: *binding.namespace.key() }).into()))
     }
 
     /// Returns the tenants that are allowed in new entries.

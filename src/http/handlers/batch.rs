@@ -24,7 +24,7 @@ use tallykeep_machine::{
 use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
 use tallykeep_primitives::error::{Error, Result};
-use tallykeep_propose::Proposed;
+use tallykeep_propose::{Proposed, count_invalid_checks};
 
 use super::audit::entries;
 use super::limits::{check, fallback, rejections, reserve};
@@ -99,7 +99,8 @@ pub(super) fn parse_checks(request: BatchRequest) -> Result<(ObjectScope, Batch<
 
 /// `POST /check/batch`: decides several checks, independently or atomically.
 pub(crate) async fn check_batch(State(api): ApiState, request: BatchRequest) -> HttpResult {
-    let (_, Batch { mut items, keys, is_atomic }) = parse_checks(request)?;
+    let (_, Batch { mut items, keys, is_atomic }) =
+        parse_checks(request).inspect_err(|_| count_invalid_checks(1))?;
     if is_atomic
         && let BatchKeys::Shared(key) = keys
         && let Some(Ok(Operation::CheckAll(all))) = items.pop()
@@ -128,6 +129,7 @@ async fn decide_each(
     items: Vec<Result<Operation>>,
     mut subjects: &mut [Subject],
 ) -> Result<Vec<CheckResult>> {
+    count_invalid_checks(items.iter().filter(|item| item.is_err()).count());
     let explain = |operation: &Operation, why| rejections::explain_check(api, operation, 0, why);
     execute_and_describe(api, keys, items, |item| {
         let count = item.as_ref().map_or(1, |(_, operation)| operation.checks().len());

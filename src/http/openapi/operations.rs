@@ -138,6 +138,7 @@ pub(crate) fn describe_export(mut operation: Operation<'_>) -> Operation<'_> {
         .response_header(200, "X-Csv-Escape", "With CSV: `apostrophe-v1` or `none`.", "string")
         .response_header(200, "X-Expired-Until", "As `expiredUntil` of a query, in ms.", "integer")
         .response_header(200, "X-Archived-Until", "As `archivedUntil` of a query, in ms.", "integer")
+        .response_header(200, "X-Denials-Left-Out", "As `denialsLeftOut` of a query.", "integer")
         .response_header(200, "X-Restore-Time", "With `archive`: the time, in ms, of a restore that may have lost entries.", "integer")
         .response_header(200, "X-Redacted-Omitted", "With `archive`: up to this many redacted entries cannot match.", "integer")
 }

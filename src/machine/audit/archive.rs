@@ -150,13 +150,17 @@ pub fn newest_shard(view: &dyn View) -> io::Result<u64> {
 /// Records the redaction of the entries that no legal hold covers in one ledger event. See [`Outcome::Redacted`].
 pub(crate) fn redact(
     tx: &mut Transaction,
+    namespace: Option<NamespaceId>,
     shard: u64,
     all: &[ArchivedEntry],
 ) -> ApplyResult<Outcome> {
     if !(1..=tx.registers.shards).contains(&shard) || all.len() > REDACT_ENTRIES_MAX {
         return Err(Rejection::UnknownEntry.into());
     }
-    let holds = legal_hold::list(&tx.rows)?;
+    let holds = match namespace {
+        Some(namespace) => legal_hold::list_for_namespace(&tx.rows, namespace)?,
+        None => legal_hold::list(&tx.rows)?,
+    };
     let is_free = |it: &&ArchivedEntry| !legal_hold::overlaps_hold(&holds, it.at_ms, it.at_ms);
     let name = |it: &ArchivedEntry| RedactedEntry { index: it.index, id: it.id.clone() };
     let entries: Vec<_> = all.iter().filter(is_free).map(name).collect();
@@ -270,13 +274,13 @@ fn expire_archived(
     let is_archived = shard.number == shard_number
         && (shard.first_sequence + 1..=archive.first_unarchived_sequence(&shard)).contains(&until)
         && archive.first_unarchived_sequence(&ledger) >= archive.ledger_needed;
-    let holds = legal_hold::list(&tx.rows)?;
+    let holds = legal_hold::list_for_namespace(&tx.rows, object.namespace)?;
     if !is_due || !is_archived || legal_hold::covers_shard(&holds, &shard) {
         return Ok(None);
     }
     let mut done = TickStats::default();
     let budget = EXPIRE_ENTRIES_MAX;
-    let alarm_ms = audit::expire_shard(tx, &alarm, &holds, cutoff_ms, until, budget, &mut done)?;
+    let alarm_ms = audit::expire_shard(tx, &alarm, cutoff_ms, until, budget, &mut done)?;
     if done.entries + done.shards == 0 {
         return Ok(None);
     }

@@ -158,7 +158,7 @@ mod tests {
         ) {
             let namespace = Namespace::new("n");
             let mut rows = Memory::default();
-            let quotas = [(namespace.id(), Quota { object_max_bytes, objects_max, exempt: None })];
+            let quotas = [(namespace.id(), Quota { object_max_bytes, objects_max, exempt: None, retention_ms: None })];
             let settings =
                 Settings { retention_ms: 4 * DAY_MS, quotas: quotas.into(), ..Settings::default() };
             let raise = Command::Raise { version: crate::VERSION_MAX };

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tallykeep_primitives::codec;
 use tallykeep_tlog::{Event, Head};
 
-use crate::audit::ledger;
+use crate::audit::{denials, ledger};
 use crate::error::ApplyResult;
 use crate::format::HEADS_MAX;
 use crate::keys::{self, SteadyAlarm};
@@ -75,7 +75,7 @@ pub(crate) fn mark_changed(
     shard: &mut Shard,
     entry_ms: Option<u64>,
 ) {
-    if shard.number == ledger::NUMBER {
+    if shard.number == ledger::NUMBER || denials::is_denial_shard(shard) {
         return;
     }
     let since_ms = tx.steady_ms();

@@ -38,7 +38,6 @@ struct RunCursor {
 /// Imports entries in order, and returns the status of each.
 pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<ImportStatus>> {
     let now_ms = tx.now_ms();
-    let retention_ms = tx.settings.retention_ms;
     let duplicates = find_duplicates(tx, &import.entries)?;
     let mut added = BTreeMap::new();
     let mut full = BTreeMap::new();
@@ -48,6 +47,7 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
             return Ok(status);
         }
         let (object, sort_key) = locate(entry);
+        let retention_ms = tx.settings.retention_for_ms(entry.object.namespace);
         if let Some(body) = added.get(&(object, sort_key)) {
             let conflict = ImportStatus::Rejected(Rejection::ImportConflict);
             return Ok(if *body == &entry.body { ImportStatus::Present } else { conflict });
@@ -86,7 +86,7 @@ pub(crate) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Im
         if let ObjectState::Shard(shard) = &mut record.state {
             if is_expired(now_ms, retention_ms, entry.at_ms) {
                 // The expired entries are due one retention from now.
-                audit::move_expiry_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
+                audit::move_expiry_alarm(tx, &entry.object, shard, now_ms)?;
             }
             if begins_run {
                 // The ledger describes the entries of a head by their first and last time, so they must be sorted.

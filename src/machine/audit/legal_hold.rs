@@ -7,17 +7,17 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_tlog::Event;
 
-use crate::audit::{head, ledger};
+use crate::audit::{denials, head, ledger};
 use crate::command::SetLegalHold;
 use crate::error::ApplyResult;
 use crate::format::LEGAL_HOLDS_MAX;
-use crate::object::Shard;
+use crate::object::{NamespaceId, Shard};
 use crate::outcome::{Outcome, Rejection};
-use crate::records::LEGAL_HOLDS;
+use crate::records::{HOLD_NAMESPACES, LEGAL_HOLDS};
 use crate::table::{Table, View, read_as};
 use crate::{Transaction, keys};
 
-/// A time range whose audit entries must be kept, in all audit logs.
+/// A time range whose audit entries must be kept, in all audit logs or in those of [one namespace](HoldNamespaces).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LegalHold {
     /// The time of the first entry to keep, in ms since the Unix epoch.
@@ -38,6 +38,9 @@ impl LegalHold {
 /// The active legal holds, by name.
 pub type LegalHolds = BTreeMap<String, LegalHold>;
 
+/// The namespace of each legal hold that has one, by the hold's name.
+pub type HoldNamespaces = BTreeMap<String, NamespaceId>;
+
 /// Reads the active legal holds.
 ///
 /// # Errors
@@ -46,19 +49,45 @@ pub fn list(view: &dyn View) -> io::Result<LegalHolds> {
     Ok(read_as(&LEGAL_HOLDS, view, Table::Register, keys::LEGAL_HOLDS)?.unwrap_or_default())
 }
 
+/// Reads the namespaces of the active legal holds.
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn load_namespaces(view: &dyn View) -> io::Result<HoldNamespaces> {
+    Ok(read_as(&HOLD_NAMESPACES, view, Table::Register, keys::HOLD_NAMESPACES)?.unwrap_or_default())
+}
+
+/// Reads the legal holds that keep entries of `namespace`.
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn list_for_namespace(view: &dyn View, namespace: NamespaceId) -> io::Result<LegalHolds> {
+    let mut holds = if namespace == denials::NAMESPACE { LegalHolds::new() } else { list(view)? };
+    if !holds.is_empty() {
+        let namespaces = load_namespaces(view)?;
+        holds.retain(|name, _| namespaces.get(name).is_none_or(|only| *only == namespace));
+    }
+    Ok(holds)
+}
+
 /// Creates, updates or ends a legal hold, and records that in the ledger. An existing hold cannot be narrowed.
 pub(crate) fn set(tx: &mut Transaction, set: &SetLegalHold) -> ApplyResult<Outcome> {
-    let SetLegalHold { name, hold } = set;
+    let SetLegalHold { name, hold, namespace } = set;
+    let namespace = namespace.filter(|_| hold.is_some());
     let mut holds = list(&tx.rows)?;
+    let mut namespaces = load_namespaces(&tx.rows)?;
     let before = holds.get(name);
     let existed = before.is_some();
-    if before == hold.as_ref() {
+    let has_other_namespace = namespaces.remove(name) != namespace;
+    if before == hold.as_ref() && !has_other_namespace {
         return Ok(Outcome::LegalHoldSet { existed });
     }
     if !existed && holds.len() >= LEGAL_HOLDS_MAX {
         return Err(Rejection::LegalHoldsFull.into());
     }
-    if before.zip(hold.as_ref()).is_some_and(|(before, hold)| !hold.covers(before)) {
+    if before.zip(hold.as_ref()).is_some_and(|(before, hold)| !hold.covers(before))
+        || (existed && has_other_namespace && namespace.is_some())
+    {
         return Err(Rejection::LegalHoldNarrowed.into());
     }
     let escaped_name = tallykeep_tlog::escape_name(name);
@@ -67,7 +96,13 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetLegalHold) -> ApplyResult<Outco
             let start_time = hold.start_ms;
             let end_time = hold.end_ms;
             head::record_all_heads(tx)?;
-            ledger::log(tx, &Event::Held { hold: escaped_name, start_time, end_time })?;
+            let event = match namespace.map(|id| hex::encode(id.0)) {
+                Some(namespace) => {
+                    Event::NamespaceHeld { namespace, hold: escaped_name, start_time, end_time }
+                }
+                None => Event::Held { hold: escaped_name, start_time, end_time },
+            };
+            ledger::log(tx, &event)?;
             holds.insert(name.clone(), hold.clone());
         }
         None => {
@@ -76,6 +111,11 @@ pub(crate) fn set(tx: &mut Transaction, set: &SetLegalHold) -> ApplyResult<Outco
         }
     }
     tx.rows.put(Table::Register, keys::LEGAL_HOLDS.to_vec(), LEGAL_HOLDS.encode(&holds));
+    if has_other_namespace {
+        namespaces.extend(namespace.map(|id| (name.clone(), id)));
+        let row = HOLD_NAMESPACES.encode(&namespaces);
+        tx.rows.put(Table::Register, keys::HOLD_NAMESPACES.to_vec(), row);
+    }
     Ok(Outcome::LegalHoldSet { existed })
 }
 

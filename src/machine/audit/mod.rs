@@ -9,12 +9,13 @@
 //!   entries were imported (`import.rs`) or a legal hold covers the shard. The alarm's time does not include the
 //!   retention, so a change of the retention rewrites no alarms. An entry is due for removal when
 //!   `time + retention <= now`, by the confirmed date ([`super::Clock`]), or somewhat later if an archive is configured
-//!   ([`super::Settings::cutoff_ms`]).
+//!   ([`super::Cutoffs`]).
 //! - Each entry is a leaf of its shard's Merkle tree ([`tallykeep_tlog`]). When the entry expires, its leaf stays until the whole
 //!   shard has expired. So the proofs of later entries stay valid.
 
 pub mod archive;
 mod block;
+pub mod denials;
 pub mod dry_run;
 pub(crate) mod entry;
 pub mod feed;
@@ -29,6 +30,7 @@ mod record;
 pub mod redaction;
 pub mod signers;
 pub mod store;
+pub mod sweep;
 pub mod value_filter;
 pub mod witnesses;
 
@@ -37,14 +39,14 @@ use std::io;
 use tallykeep_tlog::Event;
 
 use self::entry::utc_day;
-use self::legal_hold::LegalHolds;
 pub use self::record::EntryRecord;
 pub use self::store::EntryReader;
+use self::sweep::Sweep;
 use crate::cluster::quota::KEY_BYTES;
-use crate::cluster::settings::Cutoffs;
+use crate::cluster::settings::SettingsRecord;
 use crate::command::{NewEntry, ShardRef};
 use crate::error::ApplyResult;
-use crate::format::{HOLD_RECHECK_MS, TICK_SHARDS_MAX};
+use crate::format::HOLD_RECHECK_MS;
 use crate::object::{
     NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, TimeRegression,
 };
@@ -54,22 +56,45 @@ use crate::{SINCE_0_6, Transaction, keys};
 
 /// Appends a client's entry with the batch's timestamp and a new id. The default shard is that of the current day.
 pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> ApplyResult<Outcome> {
-    let now_ms = tx.now_ms();
     let (object, day) = resolve_shard(tx, &new.shard);
     let id = tx.next_entry_id();
-    let body = entry::build_body(id, now_ms, &new.fields);
+    let body = entry::build_body(id, tx.now_ms(), &new.fields);
     let known = find_for_append(tx, &object)?;
     check_append(tx, &object, known.as_deref(), &body)?;
-    let record = match known {
-        Some(record) => record,
-        None => create_shard(tx, now_ms, &object)?,
-    };
-    let indexed = new.indexed.each_ref().map(Option::as_deref);
-    let entry = EntryRecord::new(now_ms, indexed, tx.entry_salt(&body), &body);
-    if !append(tx, record, &object, day, entry)? {
+    if !append_new(tx, known, (&object, day), new, &body)? {
         return Err(Rejection::OtherClass.into());
     }
     Ok(Outcome::Logged { id })
+}
+
+/// Appends a client's entry like [`log`], but with other `fields`, and whatever the quota.
+pub(super) fn log_beyond_quota(
+    tx: &mut Transaction,
+    new: &NewEntry,
+    fields: &[u8],
+) -> io::Result<()> {
+    let (object, day) = resolve_shard(tx, &new.shard);
+    let body = entry::build_body(tx.next_entry_id(), tx.now_ms(), fields);
+    let known = find_for_append(tx, &object)?;
+    append_new(tx, known, (&object, day), new, &body).map(drop)
+}
+
+/// Appends `body` like [`append`], with the batch's timestamp. Creates the shard unless its record is `known`.
+fn append_new(
+    tx: &mut Transaction,
+    known: Option<Box<ObjectRecord>>,
+    (object, day): (&ObjectRef, Option<u32>),
+    new: &NewEntry,
+    body: &[u8],
+) -> io::Result<bool> {
+    let now_ms = tx.now_ms();
+    let record = match known {
+        Some(record) => record,
+        None => create_shard(tx, now_ms, object)?,
+    };
+    let indexed = new.indexed.each_ref().map(Option::as_deref);
+    let entry = EntryRecord::new(now_ms, indexed, tx.entry_salt(body), body);
+    append(tx, record, object, day, entry)
 }
 
 /// Resolves a shard reference to its object, and to its day if it is a daily shard.
@@ -140,10 +165,13 @@ pub(super) fn create_shard(
     first_ms: u64,
     object: &ObjectRef,
 ) -> io::Result<Box<ObjectRecord>> {
+    sweep::put_alarm(&mut tx.rows, tx.settings, first_ms, &keys::object(object))?;
+    if object.namespace == denials::NAMESPACE {
+        let number = denials::next_shard_number(&tx.rows)?;
+        return Ok(new_shard_record(tx.now_ms(), number, object, first_ms));
+    }
     tx.registers.shards += 1;
     let number = tx.registers.shards;
-    let alarm = keys::shard_alarm(first_ms, &keys::object(object));
-    tx.rows.put(Table::Alarm, alarm, Vec::new());
     let id = ledger::encode_object_id(object);
     ledger::log(tx, &Event::Opened { shard: number, log: object.title(), object: id })?;
     Ok(new_shard_record(tx.now_ms(), number, object, first_ms))
@@ -183,7 +211,10 @@ pub(super) fn append(
     }
     // A client may have created today's log by name on an earlier day.
     let today = utc_day(tx.now_ms());
-    if shard.day == Some(today) && (shard.entry_count() == 0 || utc_day(shard.last_ms) < today) {
+    if shard.day == Some(today)
+        && (shard.entry_count() == 0 || utc_day(shard.last_ms) < today)
+        && !denials::is_denial_shard(shard)
+    {
         seal_shards_before(tx, object.namespace, today)?;
     }
     if record.name.is_none() {
@@ -196,7 +227,7 @@ pub(super) fn append(
         let step = TimeRegression { sequence, from_ms: shard.last_ms, to_ms: entry.at_ms };
         shard.steps_back.push(step);
         if entry.at_ms < shard.first_ms {
-            move_expiry_alarm(&mut tx.rows, object, shard, entry.at_ms)?;
+            move_expiry_alarm(tx, object, shard, entry.at_ms)?;
         }
     }
     feed::assign_offset(tx, object, shard)?;
@@ -219,16 +250,16 @@ pub(super) fn append(
 /// Reschedules a shard's expiry alarm to `to_ms`. Does nothing unless the alarm is still set to the timestamp of the
 /// shard's first entry.
 pub(super) fn move_expiry_alarm(
-    rows: &mut Overlay,
+    tx: &mut Transaction,
     object: &ObjectRef,
     shard: &Shard,
     to_ms: u64,
 ) -> io::Result<()> {
     let object = keys::object(object);
     let alarm = keys::shard_alarm(shard.first_ms, &object);
-    if rows.get(Table::Alarm, &alarm)?.is_some() {
-        rows.delete(Table::Alarm, alarm);
-        rows.put(Table::Alarm, keys::shard_alarm(to_ms, &object), Vec::new());
+    if tx.rows.get(Table::Alarm, &alarm)?.is_some() {
+        tx.rows.delete(Table::Alarm, alarm);
+        sweep::put_alarm(&mut tx.rows, tx.settings, to_ms, &object)?;
     }
     Ok(())
 }
@@ -252,32 +283,26 @@ fn seal_shards_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) ->
 }
 
 /// Removes expired audit entries within the limits of one tick: whole shards, and at most `entries_max` individual
-/// entries. If an archive is configured, [`super::audit::archive`] removes them instead.
+/// entries.
 pub(super) fn remove_expired(
     tx: &mut Transaction,
     entries_max: usize,
     stats: &mut TickStats,
 ) -> io::Result<()> {
-    if tx.settings.archive.is_some() {
-        return Ok(());
-    }
-    let Cutoffs { logs_ms, usage_ms } = Cutoffs::load(&tx.rows, tx.confirmed_ms())?;
     let mut due = Vec::new();
-    for (kind, cutoff_ms) in [(keys::Alarm::Shard, logs_ms), (keys::Alarm::UsageShard, usage_ms)] {
-        let Some(cutoff_ms) = cutoff_ms else { continue };
-        let (from, to) = keys::alarm_range(kind, 0, cutoff_ms);
-        let alarms = tx.rows.scan(Table::Alarm, &from, &to, TICK_SHARDS_MAX)?;
-        stats.more |= alarms.len() == TICK_SHARDS_MAX;
-        due.extend(alarms.into_iter().map(|(alarm, _)| (alarm, cutoff_ms)));
+    for sweep in Sweep::list(&SettingsRecord::load(&tx.rows)?) {
+        let Some(cutoff_ms) = tx.confirmed_ms().checked_sub(sweep.retention_ms) else { continue };
+        let (alarms, has_more) = sweep.advance(&mut tx.rows, tx.settings, cutoff_ms)?;
+        stats.more |= has_more;
+        due.extend(alarms.into_iter().map(|alarm| (alarm, cutoff_ms)));
     }
-    let holds = if due.is_empty() { LegalHolds::new() } else { legal_hold::list(&tx.rows)? };
     let mut budget = entries_max as u64;
     for (alarm, cutoff_ms) in due {
         if budget == 0 {
             break;
         }
         let before = stats.entries;
-        expire_shard(tx, &alarm, &holds, cutoff_ms, u64::MAX, budget, stats)?;
+        expire_shard(tx, &alarm, cutoff_ms, u64::MAX, budget, stats)?;
         budget -= stats.entries - before;
     }
     stats.more |= budget == 0;
@@ -290,7 +315,6 @@ pub(super) fn remove_expired(
 pub(super) fn expire_shard(
     tx: &mut Transaction,
     alarm: &[u8],
-    holds: &LegalHolds,
     cutoff_ms: u64,
     until_sequence: u64,
     entries_max: u64,
@@ -306,10 +330,9 @@ pub(super) fn expire_shard(
     };
     tx.rows.delete(Table::Alarm, alarm.to_vec());
     let set_alarm = |tx: &mut Transaction, at_ms| {
-        tx.rows.put(Table::Alarm, keys::shard_alarm(at_ms, object), Vec::new());
-        Ok(Some(at_ms))
+        sweep::put_alarm(&mut tx.rows, tx.settings, at_ms, object).map(|()| Some(at_ms))
     };
-    if legal_hold::covers_shard(holds, shard) {
+    if legal_hold::covers_shard(&legal_hold::list_for_namespace(&tx.rows, namespace)?, shard) {
         // The alarm is postponed, because shards under a legal hold could otherwise use up every tick.
         return set_alarm(tx, cutoff_ms.saturating_add(HOLD_RECHECK_MS));
     }
@@ -323,7 +346,9 @@ pub(super) fn expire_shard(
         let newest_ms = runs.iter().map(|(run, _)| run.last_ms).fold(0, u64::max);
         feed::record_expiry(tx, namespace, shard.number, first..shard.next_sequence, newest_ms)?;
         shard.first_sequence = shard.next_sequence;
-        head::record_head(tx, object, shard, Event::Expired)?;
+        if !denials::is_denial_shard(shard) {
+            head::record_head(tx, object, shard, Event::Expired)?;
+        }
         remove_shard(&mut tx.rows, namespace, object, shard);
         tx.usage.resize(namespace, Some(before), None);
         stats.shards += 1;

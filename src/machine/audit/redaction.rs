@@ -18,7 +18,7 @@ use tallykeep_tlog::{Event, NO_SALT, REDACTED, RedactedEntry, parse_redacted};
 use super::entry::{daily_shard, entry_id};
 use super::fields::system_fields;
 use super::{EntryReader, EntryRecord, store};
-use crate::audit::{self, ledger, legal_hold};
+use crate::audit::{self, denials, ledger, legal_hold};
 use crate::command::{Command, NewEntry, Operation, Redact, ShardRef};
 use crate::error::ApplyResult;
 use crate::format::{REDACT_BYTES_MAX, REDACT_ENTRIES_MAX};
@@ -48,7 +48,9 @@ impl Erasures {
     /// log and may need erasure. `outcomes` are the results of those commands.
     pub(crate) fn track_unstored_entries(&mut self, commands: &[Command], outcomes: &[Outcome]) {
         let operations = commands.iter().flat_map(Command::operations);
-        let sent: usize = operations.map(Operation::entry_count).sum();
+        // No outcome shows whether an attached entry was stored, so it counts as unstored.
+        let count = |it: &Operation| it.entry_count() + usize::from(it.has_attached_entry());
+        let sent: usize = operations.map(count).sum();
         self.has_stray_text |= sent > outcomes.iter().map(count_stored_entries).sum();
     }
 }
@@ -95,7 +97,7 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> ApplyResult<Outco
         ObjectState::Shard(shard) if shard.number != ledger::NUMBER => shard,
         _ => return all_unknown(),
     };
-    let holds = legal_hold::list(&tx.rows)?;
+    let holds = legal_hold::list_for_namespace(&tx.rows, object.namespace)?;
     // `results` has the status of each unchanged entry, and `rows` has the entries to redact, by index.
     let mut results = Vec::new();
     let mut rows = BTreeMap::new();
@@ -124,8 +126,8 @@ pub(crate) fn redact(tx: &mut Transaction, redact: &Redact) -> ApplyResult<Outco
         return Ok(Outcome::Redacted(results.into_iter().flatten().collect()));
     }
     let entries = rows.iter().map(|(&index, &(id, _))| RedactedEntry { index, id: id.clone() });
-    let ledger =
-        ledger::log(tx, &Event::Redacted { shard: shard.number, entries: entries.collect() })?;
+    let event = Event::Redacted { shard: shard.number, entries: entries.collect() };
+    let ledger = if denials::is_denial_shard(shard) { 0 } else { ledger::log(tx, &event)? };
     let before = shard.quota_bytes();
     let rows = rows.iter().map(|(index, (_, row))| Ok((*index, EntryRecord::decode(row)?)));
     write_placeholders(&mut tx.rows, shard, &rows.collect::<io::Result<Vec<_>>>()?, ledger)?;

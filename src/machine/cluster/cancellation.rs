@@ -10,7 +10,7 @@ use crate::Transaction;
 use crate::command::{Cancellation, Operation};
 use crate::error::{ApplyResult, into_outcome};
 use crate::format::CANCELLABLE_MS_MAX;
-use crate::limits::billing;
+use crate::limits::{billing, itemization};
 use crate::outcome::{Decision, OperationResult, Outcome, Rejection};
 use crate::table::Table;
 
@@ -89,13 +89,17 @@ fn refund_checks(
     }
     let mut unrefunded = 0_u64;
     if decisions.iter().all(|decision| decision.limit_decision.allowed) {
-        tx.run_atomically(decisions.len(), |tx| {
+        let refund_all = |tx: &mut Transaction| {
             for (check, decision) in operation.checks().iter().zip(decisions) {
                 let rest = billing::refund_check(tx, check, decision, author)?;
                 unrefunded = unrefunded.saturating_add(rest);
             }
             Ok(())
+        };
+        let ((), bills) = itemization::collect_bills(tx, operation.has_attached_entry(), |tx| {
+            tx.run_atomically(decisions.len(), refund_all)
         })?;
+        itemization::append_for_checks(tx, operation.checks(), bills, true)?;
     }
     Ok(Outcome::Cancelled { was_found: true, unrefunded })
 }

@@ -18,6 +18,8 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::binary_layout;
+
 use crate::keys;
 use crate::object::{NamespaceId, ObjectId, ObjectRef};
 use crate::outcome::{NearQuota, Rejection};
@@ -31,8 +33,9 @@ pub const KEY_BYTES: u64 = 64;
 /// An object that uses this percentage of its quota is reported as nearly full.
 pub const NEAR_PERCENT: u64 = 80;
 
-/// The quota of a namespace.
+/// The quota of a namespace, and its own retention.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Quota {
     /// The maximum size of one object in bytes; `None` for no limit.
     pub object_max_bytes: Option<u64>,
@@ -41,7 +44,12 @@ pub struct Quota {
     /// The audit log of administrators' actions, which is exempt from the quota. Its size counts, but its entries are
     /// never rejected: otherwise an attacker who fills it could lock operators out.
     pub exempt: Option<ObjectId>,
+    /// The age at which the namespace's entries expire, in ms; `None` for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention_ms: Option<u64>,
 }
+
+binary_layout!(Quota { object_max_bytes, objects_max, exempt + retention_ms });
 
 /// Quotas by namespace. A namespace without an entry has no limits.
 pub type Quotas = BTreeMap<NamespaceId, Quota>;
@@ -136,7 +144,8 @@ impl StorageUse {
         old_bytes: Option<u64>,
         new_bytes: u64,
     ) {
-        let Some(Quota { object_max_bytes, objects_max, exempt }) = quotas.get(&object.namespace)
+        let Some(Quota { object_max_bytes, objects_max, exempt, .. }) =
+            quotas.get(&object.namespace)
         else {
             return;
         };
@@ -199,7 +208,12 @@ mod tests {
         (StorageUse::default(), Quotas::from([(object.namespace, quota)]), object)
     }
 
-    const QUOTA: Quota = Quota { object_max_bytes: Some(1000), objects_max: Some(5), exempt: None };
+    const QUOTA: Quota = Quota {
+        object_max_bytes: Some(1000),
+        objects_max: Some(5),
+        exempt: None,
+        retention_ms: None,
+    };
 
     #[test]
     fn quota_warning_starts_at_80_percent_and_is_emitted_once_per_batch() {

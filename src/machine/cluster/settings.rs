@@ -12,22 +12,23 @@
 //! - A locked retention stays locked, and can only grow.
 //! - An entry counts as archived only in the currently configured archive.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
 use tallykeep_primitives::binary_layout;
 use tallykeep_primitives::duration::DAY_MS;
+use tallykeep_tlog::Event as LedgerEvent;
 
 use super::demands::{Demand, DemandReport, Demands};
 use super::quota::{Quota, Quotas};
-use crate::audit::{archive, ledger};
+use crate::audit::{archive, denials, head, ledger, sweep};
 use crate::command::SetPolicy;
 use crate::error::ApplyResult;
 use crate::format::{
-    KEY_OUTCOMES_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION_MS_DEFAULT,
-    USAGE_RETENTION_MS_DEFAULT,
+    DENIAL_RETENTION_MS_DEFAULT, KEY_OUTCOMES_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT,
+    RETENTION_MS_DEFAULT, USAGE_RETENTION_MS_DEFAULT,
 };
 use crate::limits::{billing, policy, usage_log};
 use crate::object::NamespaceId;
@@ -38,11 +39,11 @@ use crate::{SINCE_0_7, Transaction, keys};
 /// The current settings of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// The age at which audit entries expire, in ms.
+    /// The age at which audit entries expire, in ms, unless their namespace has its own [`Quota::retention_ms`].
     pub retention_ms: u64,
     /// The age at which the entries of the usage logs expire, in ms.
     pub usage_retention_ms: u64,
-    /// Whether both retentions are locked, so that they can only be increased.
+    /// Whether all retentions but that of denials are locked, so that they can only be increased.
     pub retention_locked: bool,
     /// The URL of the archive. If set, an audit entry expires only after it has been archived.
     pub archive: Option<String>,
@@ -95,56 +96,68 @@ impl Settings {
 
     /// Returns the age at which the entries of a namespace's logs expire, in ms.
     pub fn retention_for_ms(&self, namespace: NamespaceId) -> u64 {
-        if namespace == usage_log::NAMESPACE { self.usage_retention_ms } else { self.retention_ms }
+        let own_ms = self.quotas.get(&namespace).and_then(|quota| quota.retention_ms);
+        match namespace {
+            usage_log::NAMESPACE => self.usage_retention_ms,
+            denials::NAMESPACE => own_ms.unwrap_or(DENIAL_RETENTION_MS_DEFAULT),
+            _ => own_ms.unwrap_or(self.retention_ms),
+        }
     }
 
-    /// Returns the timestamp up to which audit entries are due for removal at `now_ms`, or `None` if none can be due.
+    /// Returns the namespaces that have their own retention, with that retention in ms.
+    pub fn list_own_retentions(&self) -> impl Iterator<Item = (NamespaceId, u64)> {
+        self.quotas.iter().filter_map(|(namespace, quota)| Some((*namespace, quota.retention_ms?)))
+    }
+
+    /// Returns the namespaces of audit entries that have their own retention here or in `other`.
+    pub fn list_namespaces_with_retention(&self, other: &Self) -> BTreeSet<NamespaceId> {
+        let own = self.list_own_retentions().chain(other.list_own_retentions());
+        own.map(|(namespace, _)| namespace).filter(|id| *id != denials::NAMESPACE).collect()
+    }
+
+    /// Returns the timestamp up to which a namespace's entries are due for removal at `now_ms`, or `None` if none can be due.
     /// Both are in ms since the Unix epoch.
     ///
     /// If an archive is configured, the cutoff advances in steps of a day, or of the retention if that is shorter.
     /// Archive files are read back before entries expire, and a busy log would otherwise have due entries all the time.
-    pub fn cutoff_ms(&self, now_ms: u64) -> Option<u64> {
-        let step_ms = if self.archive.is_some() { self.retention_ms.clamp(1, DAY_MS) } else { 1 };
-        let kept_ms = now_ms.checked_sub(self.retention_ms)?.saturating_add(1);
+    pub fn cutoff_ms(&self, namespace: NamespaceId, now_ms: u64) -> Option<u64> {
+        let retention_ms = self.retention_for_ms(namespace);
+        let step_ms = if self.archive.is_some() { retention_ms.clamp(1, DAY_MS) } else { 1 };
+        let kept_ms = now_ms.checked_sub(retention_ms)?.saturating_add(1);
         (kept_ms - kept_ms % step_ms).checked_sub(1)
     }
 
-    /// Returns true if the retention is locked, and the settings `new` would unlock or shorten it.
+    /// Returns true if the retention is locked, and the settings `new` would unlock it, or shorten it for any namespace.
     pub fn lock_forbids_change(&self, new: &Self) -> bool {
+        let mut namespaces = self.list_namespaces_with_retention(new);
+        namespaces.insert(usage_log::NAMESPACE);
         let is_shorter = new.retention_ms < self.retention_ms
-            || new.usage_retention_ms < self.usage_retention_ms;
+            || namespaces.iter().any(|id| new.retention_for_ms(*id) < self.retention_for_ms(*id));
         self.retention_locked && (!new.retention_locked || is_shorter)
     }
 }
 
-/// The timestamps up to which entries are due for removal, in ms since the Unix epoch. See [`Settings::cutoff_ms`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The timestamps up to which entries are due for removal. See [`Settings::cutoff_ms`].
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cutoffs {
-    /// The cutoff for clients' audit logs.
-    pub logs_ms: Option<u64>,
-    /// The cutoff for the usage logs.
-    pub usage_ms: Option<u64>,
+    /// `None` while the expiry is paused.
+    settings: Option<Settings>,
+    now_ms: u64,
 }
 
 impl Cutoffs {
-    /// Computes the cutoffs at the Unix time `now_ms`. Nothing is due while the expiry is paused.
+    /// Reads the cutoffs at the Unix time `now_ms`. Nothing is due while the expiry is paused.
     ///
     /// # Errors
     /// If the view cannot be read or is corrupt.
     pub fn load(view: &dyn View, now_ms: u64) -> io::Result<Self> {
         let record = SettingsRecord::load(view)?;
-        if record.is_expiry_paused() {
-            return Ok(Self::default());
-        }
-        let settings = record.settings;
-        let logs_ms = settings.cutoff_ms(now_ms);
-        let usage = Settings { retention_ms: settings.usage_retention_ms, ..settings };
-        Ok(Self { logs_ms, usage_ms: usage.cutoff_ms(now_ms) })
+        Ok(Self { settings: (!record.is_expiry_paused()).then_some(record.settings), now_ms })
     }
 
-    /// Returns the cutoff for a namespace's logs.
-    pub fn for_namespace(self, namespace: NamespaceId) -> Option<u64> {
-        if namespace == usage_log::NAMESPACE { self.usage_ms } else { self.logs_ms }
+    /// Returns the cutoff for a namespace's logs, in ms since the Unix epoch.
+    pub fn for_namespace(&self, namespace: NamespaceId) -> Option<u64> {
+        self.settings.as_ref()?.cutoff_ms(namespace, self.now_ms)
     }
 }
 
@@ -412,19 +425,9 @@ fn store(
         after.revision += 1;
         tx.settings.clone_from(&after.settings);
         tx.events.push(Event::Configured);
+        sweep::restart(&mut tx.rows)?;
     }
-    // The ledger records every retention under which entries can expire.
-    let retention = |record: &SettingsRecord| {
-        let unset = Settings::default();
-        let Settings { retention_ms, usage_retention_ms, retention_locked: locked, .. } =
-            *if record.files.is_empty() { &record.settings } else { &unset };
-        let usage_retention_ms = Some(usage_retention_ms);
-        tallykeep_tlog::Event::Retention { retention_ms, usage_retention_ms, locked }
-    };
-    if retention(&after) != retention(before) {
-        crate::audit::head::record_all_heads(tx)?;
-        ledger::log(tx, &retention(&after))?;
-    }
+    log_retentions(tx, before, &after)?;
     if after.settings.archive.is_some() && after.settings.archive != before.settings.archive {
         archive::start_generation(tx)?;
     }
@@ -432,4 +435,35 @@ fn store(
         tx.rows.write(Table::Register, keys::SETTINGS.to_vec(), &after);
     }
     Ok(Outcome::Configured { revision: after.revision })
+}
+
+/// Records in the ledger every retention under which entries can expire from now on.
+fn log_retentions(
+    tx: &mut Transaction,
+    before: &SettingsRecord,
+    after: &SettingsRecord,
+) -> io::Result<()> {
+    let unset = Settings::default();
+    let [old, new] =
+        [before, after].map(|it| if it.files.is_empty() { &it.settings } else { &unset });
+    let to_event = |of: &Settings| LedgerEvent::Retention {
+        retention_ms: of.retention_ms,
+        usage_retention_ms: Some(of.usage_retention_ms),
+        locked: of.retention_locked,
+    };
+    let mut events = VecDeque::from_iter(Some(to_event(new)).filter(|it| *it != to_event(old)));
+    for id in old.list_namespaces_with_retention(new) {
+        let [old_ms, retention_ms] = [old, new].map(|of| of.quotas.get(&id)?.retention_ms);
+        let event = LedgerEvent::NamespaceRetention { namespace: hex::encode(id.0), retention_ms };
+        // A verifier checks the lock at each event, so in this order none of them shortens a locked retention.
+        match retention_ms {
+            _ if retention_ms == old_ms => {}
+            None if old.retention_locked => events.push_back(event),
+            _ => events.push_front(event),
+        }
+    }
+    if !events.is_empty() {
+        head::record_all_heads(tx)?;
+    }
+    events.iter().try_for_each(|event| ledger::log(tx, event).map(drop))
 }

@@ -5,6 +5,7 @@ mod calendar;
 pub mod caps;
 pub(crate) mod domain;
 pub(crate) mod gateway;
+pub mod itemization;
 pub mod limiter;
 pub mod plan;
 pub mod policy;

@@ -205,7 +205,7 @@ fn settings() -> impl Strategy<Value = Settings> {
     let objects_max = prop::sample::select(vec![None, Some(1), Some(4), Some(7)]);
     let quota = (bytes, objects_max, any::<bool>()).prop_map(|(bytes, objects_max, is_exempt)| {
         let exempt = is_exempt.then(|| namespace().object("shard-1").id);
-        Quota { object_max_bytes: Some(bytes), objects_max, exempt }
+        Quota { object_max_bytes: Some(bytes), objects_max, exempt, retention_ms: None }
     });
     let retention_ms = prop::sample::select(vec![0, 20, 100, 1000, u64::MAX]);
     let locked = prop::bool::weighted(0.1);
@@ -256,6 +256,7 @@ fn client_operation() -> impl Strategy<Value = OperationDraft> {
                 object,
                 identifier,
                 amount: Cost { requests, by_name },
+                entry: None,
             })
         });
     let charge = check().prop_map(|check| {
@@ -388,8 +389,13 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
     });
     let request = (0..9u8, 0..4u64, span_ms()).prop_map(move |(kind, cost, span_ms)| {
         let limits = CheckLimits::Policy(BILLED.into());
-        let check =
-            Check { object: object(), identifier: BILLED.into(), cost: Cost::new(cost), limits };
+        let check = Check {
+            object: object(),
+            identifier: BILLED.into(),
+            cost: Cost::new(cost),
+            limits,
+            entry: None,
+        };
         let Check { object, identifier, cost: amount, .. } = check.clone();
         match kind {
             0 => Operation::Reset(Reset {
@@ -401,7 +407,7 @@ fn billed() -> impl Strategy<Value = OperationDraft> {
             1 | 2 => {
                 let scope =
                     RefundScope::Billed { type_: BILLED.into(), at_ms: span_ms, author: None };
-                Operation::Refund(Refund { scope, object, identifier, amount })
+                Operation::Refund(Refund { scope, object, identifier, amount, entry: None })
             }
             3 => Operation::Charge(Charge { check, at_ms: span_ms, author: None }),
             4 => {
@@ -493,7 +499,7 @@ fn operator_operation() -> impl Strategy<Value = OperationDraft> {
         let reason = String::new();
         let hold =
             times.map(|(start_ms, ms)| LegalHold { start_ms, end_ms: start_ms + ms, reason });
-        Operation::SetLegalHold(SetLegalHold { name: name(name_), hold })
+        Operation::SetLegalHold(SetLegalHold { name: name(name_), hold, namespace: None })
     });
     // Redact imported entries, because only their ids are known in advance. Prefer index 0, which is the likeliest to
     // exist.
@@ -579,6 +585,7 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
             identifier: name(identifier),
             cost: Cost::new(if is_job { 1 } else { cost }),
             limits: CheckLimits::Own(limits),
+            entry: None,
         }
     });
     let ttl_ms = prop::sample::select(vec![5u64, 40, 200]);
@@ -605,7 +612,13 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
                 let object = limiter_named(2);
                 let identifier = name(0);
                 let limits = CheckLimits::Own(Limit::new(1, 10).into());
-                checks.push(Check { object, identifier, cost: Cost::default(), limits });
+                checks.push(Check {
+                    object,
+                    identifier,
+                    cost: Cost::default(),
+                    limits,
+                    entry: None,
+                });
             }
             CheckAll { checks, reserve }
         },
@@ -667,7 +680,7 @@ fn check() -> impl Strategy<Value = Check> {
             };
             let object = limiter_named(limiter);
             let identifier = name(identifier);
-            Check { object, identifier, cost, limits }
+            Check { object, identifier, cost, limits, entry: None }
         },
     )
 }
@@ -870,7 +883,14 @@ impl Sender {
                 let object = *object;
                 let settlement = settlement.clone();
                 let namespace = namespace().id();
-                Operation::Settle(Settle { namespace, object, id, settlement, author: None })
+                Operation::Settle(Settle {
+                    namespace,
+                    object,
+                    id,
+                    settlement,
+                    author: None,
+                    entry: None,
+                })
             }
             OperationDraft::Import { keep_expired, entries } => {
                 let entries = entries.iter().map(|draft| {

@@ -129,7 +129,13 @@ fn start_server() -> Server {
 
 fn build_check(cost: u64) -> Check {
     let (object, identifier) = locate(0);
-    Check { object, identifier, cost: Cost::new(cost), limits: CheckLimits::Policy(TYPE.into()) }
+    Check {
+        object,
+        identifier,
+        cost: Cost::new(cost),
+        limits: CheckLimits::Policy(TYPE.into()),
+        entry: None,
+    }
 }
 
 fn grant_one_credit(server: &mut Server, id: usize, expires_ms: Option<u64>) -> Outcome {
@@ -149,7 +155,7 @@ fn spend_allowance_and_grants(server: &mut Server, count: usize, expires_ms: Opt
 fn refund_everything(server: &mut Server) -> Returned {
     let (object, identifier) = locate(0);
     let scope = RefundScope::Billed { type_: TYPE.into(), at_ms: None, author: None };
-    let refund = Refund { scope, object, identifier, amount: Cost::new(1_000_000) };
+    let refund = Refund { scope, object, identifier, amount: Cost::new(1_000_000), entry: None };
     match server.send(Operation::Refund(refund)) {
         Outcome::Refunded { metered, .. } => metered["tokens"],
         other => panic!("{other:?}"),

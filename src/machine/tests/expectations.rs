@@ -578,7 +578,13 @@ fn cost_of(tokens: u64) -> Cost {
 
 fn check(identifier: u8, tokens: u64) -> Check {
     let (object, identifier) = locate(identifier);
-    Check { object, identifier, cost: cost_of(tokens), limits: CheckLimits::Policy(TYPE.into()) }
+    Check {
+        object,
+        identifier,
+        cost: cost_of(tokens),
+        limits: CheckLimits::Policy(TYPE.into()),
+        entry: None,
+    }
 }
 
 /// A reservation, as seen by its client.
@@ -695,6 +701,7 @@ impl Customer {
                     object,
                     identifier,
                     amount,
+                    entry: None,
                 }));
                 let Outcome::Refunded { metered, .. } = outcome else { panic!("{outcome:?}") };
                 let returned = metered["tokens"];

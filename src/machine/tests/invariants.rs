@@ -164,7 +164,8 @@ fn assert_shards(rows: &Memory, shards: &Shards) {
     let filters = rows.table(Table::Filter).count() + rows.table(Table::OverflowFilter).count();
     assert_eq!(filters, rows.table(Table::Text).count(), "a filter is deleted with its texts");
     assert!(entries.is_empty(), "entries without a shard: {entries:?}");
-    for alarm in &alarms(rows, Alarm::Shard as u8) | &alarms(rows, Alarm::UsageShard as u8) {
+    let kinds = [Alarm::Shard, Alarm::UsageShard, Alarm::DenialShard];
+    for alarm in kinds.into_iter().flat_map(|kind| alarms(rows, kind as u8)) {
         let (at_ms, object) = keys::split_alarm(&alarm).unwrap();
         let first_ms = oldest.remove(object).expect("each shard must have exactly one alarm");
         assert!(first_ms <= at_ms, "an alarm must not precede the oldest entry");
@@ -232,7 +233,9 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
     for (object, shard) in shards {
         let last = heads.get(&(shard.number, shard.next_sequence));
         let is_current = last.is_some_and(|(head, _)| head.expired == shard.first_sequence);
-        assert_eq!(shard.unrecorded.is_none(), is_current || shard.number == ledger::NUMBER);
+        let has_heads = shard.number != ledger::NUMBER
+            && !object.starts_with(&crate::audit::denials::NAMESPACE.0);
+        assert_eq!(shard.unrecorded.is_none(), is_current || !has_heads);
         changed.extend(
             shard.unrecorded.map(|it| keys::steady_alarm(SteadyAlarm::Head, it.since_ms, object)),
         );

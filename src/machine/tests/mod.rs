@@ -4,6 +4,7 @@
 //! - `oracle` checks random requests against the documented guarantees of limits.
 //! - `expectations` checks properties that customers expect of their bills.
 //! - `bounds` checks what happens to bills at the bounds on grants and reservations.
+//! - `retention` checks that each namespace expires by its own retention and holds, and that denials are no evidence.
 //! - `properties` compares the state machine with the reference model in `model`.
 //! - `invariants` checks the consistency of the tables after every batch.
 
@@ -19,6 +20,7 @@ mod model;
 mod oracle;
 mod properties;
 mod releases;
+mod retention;
 #[path = "../../../tests/support/seeded.rs"]
 pub(crate) mod seeded;
 mod server;

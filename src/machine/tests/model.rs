@@ -348,16 +348,18 @@ impl Model {
             Operation::ChangeGrant(_) => unreachable!("the oracle tests grants"),
             Operation::SetPlan(set) => self.set_plan(set),
             Operation::SetTerms(set) => self.set_terms(set),
-            Operation::Archive(_) | Operation::RedactArchived(..) => {
+            Operation::Archive(_)
+            | Operation::RedactArchived(..)
+            | Operation::RedactArchivedIn(..) => {
                 unreachable!("no random batch has a leader that archives")
             }
-            Operation::SetLegalHold(SetLegalHold { name, hold: Some(new) })
+            Operation::SetLegalHold(SetLegalHold { name, hold: Some(new), .. })
                 if (self.holds.get(name))
                     .is_some_and(|old| old.start_ms < new.start_ms || new.end_ms < old.end_ms) =>
             {
                 Outcome::Rejected(Rejection::LegalHoldNarrowed)
             }
-            Operation::SetLegalHold(SetLegalHold { name, hold }) => {
+            Operation::SetLegalHold(SetLegalHold { name, hold, .. }) => {
                 let before = self.holds.remove(name);
                 self.holds.extend(hold.clone().map(|hold| (name.clone(), hold)));
                 if hold.is_some() && before != *hold {

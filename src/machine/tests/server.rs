@@ -80,6 +80,8 @@ pub(super) struct Server {
     pub(super) operations: u64,
     /// The batches that have been applied.
     pub(super) applied: Vec<Batch>,
+    /// Whether each check, charge, commit and refund gets an audit entry.
+    pub(super) attaches_entries: bool,
     session: u64,
     sequence: u64,
     /// The keys of the entries that [`Self::read_new_usage`] has returned.
@@ -91,8 +93,18 @@ impl Server {
         let rows = Memory::default();
         let machine = Machine::load(&rows).unwrap();
         let (now_ms, operations, applied, session, sequence, seen_entries) = Default::default();
-        let mut server =
-            Self { machine, rows, now_ms, operations, applied, session, sequence, seen_entries };
+        let attaches_entries = false;
+        let mut server = Self {
+            machine,
+            rows,
+            now_ms,
+            operations,
+            applied,
+            attaches_entries,
+            session,
+            sequence,
+            seen_entries,
+        };
         server.apply(Group::outside_session(vec![Command::Raise { version: VERSION_MAX }]));
         server.wait_until(start_ms);
         server
@@ -151,7 +163,14 @@ impl Server {
         author: Option<String>,
     ) -> Outcome {
         let namespace = namespace().id();
-        self.send(Operation::Settle(Settle { namespace, object: None, id, settlement, author }))
+        self.send(Operation::Settle(Settle {
+            namespace,
+            object: None,
+            id,
+            settlement,
+            author,
+            entry: None,
+        }))
     }
 
     /// Returns true if a reservation has not been removed yet.
@@ -165,10 +184,11 @@ impl Server {
         let ledger = keys::entry(ledger::NUMBER, 0)..keys::entry(ledger::NUMBER + 1, 0);
         entries.retain(|key, _| !ledger.contains(key) && self.seen_entries.insert(key.clone()));
         let parse = |row: &Vec<u8>| UsageEntry::parse(EntryRecord::decode(row).unwrap().body);
-        entries.values().map(|row| parse(row).unwrap().action).collect()
+        let usage = entries.values().filter(|row| parse_bill(row).is_none());
+        usage.map(|row| parse(row).unwrap().action).collect()
     }
 
-    fn apply(&mut self, group: Group) -> Outcome {
+    pub(super) fn apply(&mut self, group: Group) -> Outcome {
         let batch = Batch {
             at_ms: SteadyMs::new(self.now_ms),
             random: [0; RANDOM_BYTES],
@@ -203,16 +223,33 @@ impl Server {
         key: Option<IdempotencyKey>,
         operation: Operation,
     ) -> Outcome {
-        self.send_command(Command::Several { key, operations: vec![operation] })
+        self.send_command(Command::Several { key, operations: vec![self.attach_entry(operation)] })
     }
 
     pub(super) fn cancel(&mut self, key: IdempotencyKey, operation: Operation) -> Outcome {
-        let operations = vec![operation];
+        let operations = vec![self.attach_entry(operation)];
         let cancellation = Cancellation { key, operations, positions: vec![0], author: None };
         self.send_command(Command::Cancel(cancellation.into()))
     }
 
-    fn send_command(&mut self, command: Command) -> Outcome {
+    fn attach_entry(&self, mut operation: Operation) -> Operation {
+        if self.attaches_entries
+            && let Operation::Check(Check { entry, .. })
+            | Operation::Charge(Charge { check: Check { entry, .. }, .. })
+            | Operation::Settle(Settle { entry, .. })
+            | Operation::Refund(Refund { entry, .. }) = &mut operation
+        {
+            *entry = Some(build_entry(&Namespace::new("items")).into());
+        }
+        operation
+    }
+
+    /// Returns the field `_billed` of each entry that has one, in order within each day.
+    pub(super) fn list_bills(&self) -> Vec<serde_json::Value> {
+        self.rows.entries().values().filter_map(|row| parse_bill(row)).collect()
+    }
+
+    pub(super) fn send_command(&mut self, command: Command) -> Outcome {
         self.operations += 1;
         self.sequence += 1;
         let commands = Arc::new(vec![command]);
@@ -222,4 +259,16 @@ impl Server {
             rejected => rejected,
         }
     }
+}
+
+/// Builds an entry for the daily log of `namespace`.
+pub(super) fn build_entry(namespace: &Namespace) -> NewEntry {
+    let indexed = [Some("t".into()), Some("a".into()), None, None, None, None];
+    let fields = br#""type":"t","action":"a","details":{}"#[..].into();
+    NewEntry { shard: ShardRef::Day { key: *namespace.key() }, indexed, fields }
+}
+
+fn parse_bill(row: &[u8]) -> Option<serde_json::Value> {
+    let body = EntryRecord::decode(row).unwrap().body;
+    serde_json::from_slice::<serde_json::Value>(body).unwrap().get("_billed").cloned()
 }

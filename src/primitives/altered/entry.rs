@@ -8,7 +8,10 @@ use super::{
     truncate_fields,
 };
 use crate::bounded;
-use crate::bounds::{BODY_BYTES_MAX, DETAILS_BYTES_MAX, ENTRY_BYTES_MAX, NAME_BYTES_MAX};
+use crate::bounds::{
+    ALTERED_BYTES_MAX, ATTACHED_ENTRY_BYTES_MAX, BODY_BYTES_MAX, DETAILS_BYTES_MAX,
+    ENTRY_BYTES_MAX, NAME_BYTES_MAX,
+};
 
 /// An entry that exceeds the size of a `/log` body and contains more than about this many JSON values is stored as one
 /// truncated string.
@@ -41,6 +44,24 @@ const TENANT: &str = "tenant";
 const WRITTEN_BY: &str = "writtenBy";
 /// The name of the field that lists what the server changed in order to store an entry.
 const ALTERED: &str = "altered";
+/// The name of the field in which the state machine states what an entry's operation has billed. A client's field of this name
+/// is renamed.
+pub const BILLED: &str = "_billed";
+
+/// The sizes to which an entry is cut.
+#[derive(Clone, Copy)]
+struct Sizes {
+    details_bytes_max: usize,
+    /// Excludes the list of alterations.
+    bytes_max: usize,
+}
+
+const FULL_SIZES: Sizes =
+    Sizes { details_bytes_max: DETAILS_BYTES_MAX, bytes_max: ENTRY_BYTES_MAX };
+const ATTACHED_SIZES: Sizes = Sizes {
+    details_bytes_max: ATTACHED_ENTRY_BYTES_MAX / 2,
+    bytes_max: ATTACHED_ENTRY_BYTES_MAX - ALTERED_BYTES_MAX,
+};
 
 /// An audit entry in its stored form.
 #[derive(Debug)]
@@ -83,7 +104,31 @@ impl<'a> Entry<'a> {
         default_tenant: Option<&str>,
         token_id: Option<&str>,
     ) -> Result<Self, EntryError> {
-        let mut members = EntryBuilder::new(source);
+        Self::parse_with_sizes(source, default_tenant, token_id, FULL_SIZES)
+    }
+
+    /// Parses an entry that is attached to a cost, and cuts it if it exceeds [`ATTACHED_ENTRY_BYTES_MAX`].
+    ///
+    /// # Errors
+    /// See [`EntryError`].
+    pub fn parse_attached(
+        source: &'a Source<'a>,
+        token_id: Option<&str>,
+    ) -> Result<Self, EntryError> {
+        let whole = Self::parse(source, None, token_id)?;
+        match whole.members.len() <= ATTACHED_ENTRY_BYTES_MAX {
+            true => Ok(whole),
+            false => Self::parse_with_sizes(source, None, token_id, ATTACHED_SIZES),
+        }
+    }
+
+    fn parse_with_sizes(
+        source: &'a Source<'a>,
+        default_tenant: Option<&str>,
+        token_id: Option<&str>,
+        sizes: Sizes,
+    ) -> Result<Self, EntryError> {
+        let mut members = EntryBuilder::new(source, sizes);
         let mut slots: [Option<Range<usize>>; KNOWN_FIELDS.len()] =
             [const { None }; KNOWN_FIELDS.len()];
         let mut further = Vec::new();
@@ -97,7 +142,8 @@ impl<'a> Entry<'a> {
             }
             let index = KNOWN_FIELDS.iter().position(|(theirs, _)| *theirs == key.text);
             let Some(index) = index else {
-                further.push((key, value));
+                further
+                    .push((if key.text == BILLED { Key::new("clientBilled") } else { key }, value));
                 continue;
             };
             let (theirs, ours) = KNOWN_FIELDS[index];
@@ -172,7 +218,7 @@ impl<'a> Entry<'a> {
             }
         }
         let [timestamp, id, altered] = own;
-        let mut members = EntryBuilder::new(source);
+        let mut members = EntryBuilder::new(source, FULL_SIZES);
         members.writer.changes = altered.and_then(Changes::parse).unwrap_or_default();
         for (key, value) in others {
             members.add(key, value)?;
@@ -190,6 +236,7 @@ impl<'a> Entry<'a> {
 /// Writes the fields of an entry.
 struct EntryBuilder<'a> {
     source: &'a Source<'a>,
+    sizes: Sizes,
     writer: Writer<'a>,
     names: Names<'a>,
     texts: [Option<Cow<'a, str>>; 4],
@@ -197,10 +244,10 @@ struct EntryBuilder<'a> {
 }
 
 impl<'a> EntryBuilder<'a> {
-    fn new(source: &'a Source<'a>) -> Self {
+    fn new(source: &'a Source<'a>, sizes: Sizes) -> Self {
         let writer = Writer::new(source);
         let names = Names::default();
-        Self { source, writer, names, texts: [const { None }; 4], tenant: Ok(None) }
+        Self { source, sizes, writer, names, texts: [const { None }; 4], tenant: Ok(None) }
     }
 
     /// Adds a field, and renames it if its name is already taken.
@@ -292,24 +339,27 @@ impl<'a> EntryBuilder<'a> {
             self.writer.write_value(range.start, &Pointer::field(Some(pointer), "value"));
             self.writer.out.push(b'}');
         }
-        if self.writer.out.len() - start > DETAILS_BYTES_MAX {
+        let bytes_max = self.sizes.details_bytes_max;
+        if self.writer.out.len() - start > bytes_max {
             let details = self.writer.out.split_off(start);
             let changes = &mut self.writer.changes;
-            let details = truncate_fields(&details, DETAILS_BYTES_MAX, &[], Some(pointer), changes);
+            let details = truncate_fields(&details, bytes_max, &[], Some(pointer), changes);
             self.writer.out.extend_from_slice(&details);
         }
     }
 
     fn finish(self) -> Result<Entry<'a>, EntryError> {
-        let Self { writer: Writer { out: mut members, mut changes, .. }, texts, tenant, .. } = self;
+        let Self {
+            writer: Writer { out: mut members, mut changes, .. }, texts, tenant, sizes, ..
+        } = self;
         for (name, text) in INDEXED_FIELDS.into_iter().zip(&texts) {
             if text.is_none() && !OPTIONAL.contains(&name) {
                 return Err(EntryError::Missing(name));
             }
         }
-        if members.len() > ENTRY_BYTES_MAX {
+        if members.len() > sizes.bytes_max {
             let entry = [b"{", &members[..], b"}"].concat();
-            let bytes_max = ENTRY_BYTES_MAX + 2;
+            let bytes_max = sizes.bytes_max + 2;
             let kept = &SHORT[..SHORT.len() - usize::from(tenant.is_err())];
             let entry = truncate_fields(&entry, bytes_max, kept, None, &mut changes);
             members = entry[1..entry.len() - 1].to_vec();

@@ -28,7 +28,7 @@ use sha2::{Digest, Sha256};
 
 use crate::bounds::{ALTERED_BYTES_MAX, CUT_BYTES};
 
-pub use entry::{Entry, EntryError, is_nonempty_string, original_name, parse_tenant};
+pub use entry::{BILLED, Entry, EntryError, is_nonempty_string, original_name, parse_tenant};
 pub use name::Name;
 pub use source::{Source, decode_latin1};
 

@@ -58,7 +58,6 @@ pub fn archive_tasks(
     cutoffs: Cutoffs,
 ) -> io::Result<Vec<ArchiveTask>> {
     let archive = ArchiveRecord::load(registers)?;
-    let holds = legal_hold::list(registers)?;
     let (first, to) = keys::shard_alarm_range();
     let from = after.map_or(first, |after| [after, &[0]].concat());
     let alarms = snapshot.scan(Table::Alarm, &from, &to, limit)?;
@@ -66,7 +65,11 @@ pub fn archive_tasks(
         let (alarm_ms, object, shard) = resolve_alarm(snapshot, alarm)?;
         let cutoff_ms =
             cutoffs.for_namespace(object.namespace).filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
-        let is_held = cutoff_ms.is_some() && legal_hold::covers_shard(&holds, &shard);
+        let is_held = cutoff_ms.is_some()
+            && legal_hold::covers_shard(
+                &legal_hold::list_for_namespace(registers, object.namespace)?,
+                &shard,
+            );
         let cutoff_ms = if is_held { None } else { cutoff_ms };
         let until =
             cutoff_ms.map(|cutoff_ms| find_expiry_boundary(snapshot, &shard, now_ms, cutoff_ms));

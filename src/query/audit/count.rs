@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZeroU64;
+use std::ops::AddAssign;
 
 use foldhash::HashMap;
 
@@ -25,6 +26,8 @@ pub struct Grouping {
     pub interval_ms: Option<NonZeroU64>,
     /// Groups by the value of a field.
     pub by: Option<GroupBy>,
+    /// Also adds up the whole numbers at this path.
+    pub sum: Option<DetailsPath>,
 }
 
 /// The value by which entries are grouped.
@@ -37,12 +40,13 @@ pub enum GroupBy {
 }
 
 impl GroupBy {
-    /// Parses the name of a field, or `details.PATH`.
+    /// Parses the name of a field, `details.PATH` or `_billed.PATH`.
     ///
     /// # Errors
     /// `invalid_field` for any other text.
     pub fn parse(text: &str) -> Result<Self> {
-        if let Some(path) = text.strip_prefix("details.") {
+        let billed = text.starts_with("_billed.").then_some(text);
+        if let Some(path) = text.strip_prefix("details.").or(billed) {
             return DetailsPath::parse(path).map(Self::Details);
         }
         let field = Field::ALL.into_iter().find(|field| field.name() == text);
@@ -66,7 +70,9 @@ impl Grouping {
             Some(GroupBy::Field(field)) => field.name().to_owned(),
             Some(GroupBy::Details(path)) => format!("details.{}", path.as_str()),
         };
-        format!("{} {by}", self.interval_ms.map_or(0, NonZeroU64::get))
+        let sum =
+            self.sum.as_ref().map(|path| format!(" sum {}", path.as_str())).unwrap_or_default();
+        format!("{} {by}{sum}", self.interval_ms.map_or(0, NonZeroU64::get))
     }
 }
 
@@ -79,11 +85,29 @@ pub struct Group {
     pub value: Option<Scalar>,
 }
 
+/// The whole numbers at a path, in the entries of one group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sum {
+    /// The sum. It cannot overflow, because each number has at most 64 bits.
+    pub total: i128,
+    /// The number of entries that have such a number.
+    pub entries: u64,
+}
+
+impl AddAssign for Sum {
+    fn add_assign(&mut self, other: Self) {
+        self.total += other.total;
+        self.entries += other.entries;
+    }
+}
+
 /// One page of counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Number of entries in each non-empty group.
     pub groups: BTreeMap<Group, u64>,
+    /// The sum of each group that has a whole number at [`Grouping::sum`].
+    pub sums: BTreeMap<Group, Sum>,
     /// Present if there may be more entries. They may belong to the same groups.
     pub cursor: Option<String>,
 }
@@ -124,18 +148,21 @@ pub(crate) fn count_with_budget(
     budget: Budget,
 ) -> io::Result<Counts> {
     let mut walk = Walk::starting_at(scope, Filter { order: Order::Asc, ..filter.clone() }, cursor);
-    let (groups, time_ms, values, bytes) = Default::default();
-    let mut counter = Counter { grouping, budget, groups, time_ms, values, bytes, by_code: [0; _] };
+    let (groups, sums, time_ms, values, value_sums, bytes) = Default::default();
+    let by_code = [0; _];
+    let mut counter =
+        Counter { grouping, budget, groups, sums, time_ms, values, value_sums, bytes, by_code };
+    let reads_no_other_text = |filter: &Filter| filter.is_time_only() && grouping.sum.is_none();
     // A value at a path can be large, so the page must be able to end after any entry.
     let batch_max = if let Some(GroupBy::Details(_)) = grouping.by { 1 } else { usize::MAX };
     let position = loop {
         let step = walk.advance(snapshot, |reader, filter, rows_read| {
-            if grouping.by.is_none() && filter.is_time_only() {
+            if grouping.by.is_none() && reads_no_other_text(filter) {
                 let skipped = reader.skip_interval(snapshot, grouping.interval_ms, rows_read)?;
                 return Ok(skipped.map(|(at_ms, count)| counter.add(at_ms, None, count)));
             }
             if let Some(GroupBy::Details(path)) =
-                grouping.by.as_ref().filter(|_| filter.is_time_only())
+                grouping.by.as_ref().filter(|_| reads_no_other_text(filter))
             {
                 let Some((shard, unread)) = reader.list_unread() else { return Ok(None) };
                 let add = |at_ms, value: Option<&str>| {
@@ -159,7 +186,7 @@ pub(crate) fn count_with_budget(
     };
     let cursor = position.map(|at| Cursor::new(scope, filter, Some(grouping), at).to_text());
     counter.finish_interval();
-    Ok(Counts { groups: counter.groups, cursor })
+    Ok(Counts { groups: counter.groups, sums: counter.sums, cursor })
 }
 
 /// The counts of one page.
@@ -167,11 +194,14 @@ struct Counter<'a> {
     grouping: &'a Grouping,
     budget: Budget,
     groups: BTreeMap<Group, u64>,
+    sums: BTreeMap<Group, Sum>,
     /// The start of the current interval.
     time_ms: Option<u64>,
     /// The counts of the current interval that are not yet in `groups`, by the text of a field or the JSON of a scalar. With
     /// many values, cache misses in this table dominate the time of a count, so its entries are as small as possible.
     values: HashMap<Box<str>, u64>,
+    /// Like `values`, for `sums`.
+    value_sums: HashMap<Box<str>, Sum>,
     /// The total size of the groups' values.
     bytes: usize,
     /// A buffer for the number of a block's entries with each [code](EntryReader::value_code). All are 0 between blocks.
@@ -193,11 +223,26 @@ impl Counter<'_> {
         rows_read: &mut usize,
     ) -> io::Result<()> {
         let grouping = self.grouping;
-        if let Some(GroupBy::Details(path)) = &grouping.by {
+        if grouping.sum.is_some() || matches!(grouping.by, Some(GroupBy::Details(_))) {
             for &sequence in sequences {
                 let at_ms = entries.loaded_time_ms(sequence);
+                let field = match grouping.by {
+                    Some(GroupBy::Field(field)) => {
+                        entries.value(sequence, field).map(str::to_owned)
+                    }
+                    _ => None,
+                };
                 let body = to_str(entries.body(snapshot, sequence)?)?;
-                self.add(at_ms, path.find(body, &|_| true, rows_read).as_deref(), 1);
+                let value = match &grouping.by {
+                    Some(GroupBy::Details(path)) => path.find(body, &|_| true, rows_read),
+                    _ => field.map(Into::into),
+                };
+                self.add(at_ms, value.as_deref(), 1);
+                let summand =
+                    grouping.sum.as_ref().and_then(|it| it.find(body, &|_| true, rows_read));
+                if let Some(total) = summand.and_then(|json| parse_whole_number(&json)) {
+                    self.add_to_sum(value.as_deref(), Sum { total, entries: 1 });
+                }
             }
             return Ok(());
         }
@@ -239,14 +284,36 @@ impl Counter<'_> {
         }
     }
 
+    /// Adds to the sum of a group of the current interval.
+    fn add_to_sum(&mut self, value: Option<&str>, sum: Sum) {
+        match value {
+            None => {
+                *self.sums.entry(Group { time_ms: self.time_ms, value: None }).or_default() += sum
+            }
+            Some(value) if let Some(total) = self.value_sums.get_mut(value) => *total += sum,
+            Some(value) => _ = self.value_sums.insert(value.into(), sum),
+        }
+    }
+
     /// Moves `values` to `groups`, which already contains the interval if an earlier run has had it.
     fn finish_interval(&mut self) {
-        for (value, count) in std::mem::take(&mut self.values) {
+        let to_group = |value: Box<str>| {
             let value = Some(match self.grouping.by {
                 Some(GroupBy::Field(_)) => Scalar::from_string(&value),
                 _ => Scalar(value.into()),
             });
-            *self.groups.entry(Group { time_ms: self.time_ms, value }).or_default() += count;
+            Group { time_ms: self.time_ms, value }
+        };
+        for (value, count) in std::mem::take(&mut self.values) {
+            *self.groups.entry(to_group(value)).or_default() += count;
+        }
+        for (value, sum) in std::mem::take(&mut self.value_sums) {
+            *self.sums.entry(to_group(value)).or_default() += sum;
         }
     }
+}
+
+/// Parses canonical JSON that is a signed or an unsigned integer of 64 bits.
+fn parse_whole_number(json: &str) -> Option<i128> {
+    json.parse().ok().filter(|number| (i64::MIN.into()..=u64::MAX.into()).contains(number))
 }

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use tallykeep_machine::audit::json::{Tokens, is_standard_field};
 use tallykeep_machine::{Field, IndexedFields};
-use tallykeep_primitives::altered::original_name;
+use tallykeep_primitives::altered::{BILLED, original_name};
 use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 use tallykeep_primitives::error::{Error, Result};
 
@@ -58,7 +58,13 @@ impl DetailsPath {
         *rows_read += body.len().div_ceil(BYTES_PER_ROW);
         let path = self.as_str();
         let mut tokens = Tokens(body.strip_prefix('{')?);
+        // Clients can spell any path in several ways, but cannot write this very field.
+        let is_billed = path.strip_prefix(BILLED).is_some_and(|rest| rest.starts_with('.'));
         while let Some(name) = tokens.next()?.decode_string() {
+            if is_billed && name != BILLED {
+                skip_value(&mut tokens);
+                continue;
+            }
             if original_name(&name, true) == "details"
                 && let Some(found) = find_in_value(&mut tokens.clone(), path, accepts)
             {

@@ -4,7 +4,7 @@
 use std::io;
 
 use tallykeep_machine::audit::archive::ArchiveRecord;
-use tallykeep_machine::audit::legal_hold;
+use tallykeep_machine::audit::{ledger, legal_hold};
 use tallykeep_machine::format::HOLD_RECHECK_MS;
 use tallykeep_machine::{Settings, Table, keys};
 
@@ -18,7 +18,7 @@ const ALARMS_READ: usize = 256;
 /// Counts of the entries that are older than a retention.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryPreview {
-    /// The retention cutoff: entries up to this time are due, in ms since the Unix epoch.
+    /// The latest retention cutoff: entries up to this time may be due, in ms since the Unix epoch.
     pub until_ms: u64,
     /// Number of entries that would be deleted.
     pub entries: u64,
@@ -40,9 +40,11 @@ pub fn preview_expiry(
     settings: &Settings,
     now_ms: u64,
 ) -> io::Result<ExpiryPreview> {
-    let until_ms = settings.cutoff_ms(now_ms).unwrap_or(0);
+    let cutoff_ms = |namespace| settings.cutoff_ms(namespace, now_ms).unwrap_or(0);
+    // The ledger's namespace has no retention of its own, and so stands for the default.
+    let own = settings.list_namespaces_with_retention(settings).into_iter();
+    let until_ms = own.map(cutoff_ms).fold(cutoff_ms(ledger::object_ref().namespace), u64::max);
     let archive = ArchiveRecord::load(snapshot)?;
-    let holds = legal_hold::list(snapshot)?;
     let mut all = ExpiryPreview { until_ms, ..ExpiryPreview::default() };
     // A tick that had to keep a shard has postponed its alarm by this interval.
     let last_ms = until_ms.saturating_add(HOLD_RECHECK_MS);
@@ -52,7 +54,8 @@ pub fn preview_expiry(
         let Some((last, _)) = alarms.last() else { return Ok(all) };
         from = [last, &[0][..]].concat();
         for (alarm, _) in &alarms {
-            let (_, _, shard) = resolve_alarm(snapshot, alarm)?;
+            let (_, object, shard) = resolve_alarm(snapshot, alarm)?;
+            let until_ms = cutoff_ms(object.namespace);
             if shard.sorted_runs().all(|run| run.first_ms > until_ms) {
                 continue;
             }
@@ -62,7 +65,10 @@ pub fn preview_expiry(
                     .into_iter()
                     .map(SequenceRange::len)
                     .sum();
-            if legal_hold::covers_shard(&holds, &shard) {
+            if legal_hold::covers_shard(
+                &legal_hold::list_for_namespace(snapshot, object.namespace)?,
+                &shard,
+            ) {
                 all.held += due;
                 continue;
             }

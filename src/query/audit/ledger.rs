@@ -9,7 +9,7 @@ use tallykeep_machine::keys;
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Field, ObjectRef, Shard, Table, entry_id, parse_day};
 use tallykeep_primitives::corruption::Corruption;
-use tallykeep_tlog::{Event, Leaf, LedgerState, NO_SALT, REDACTED, RedactedEntry};
+use tallykeep_tlog::{Event, Leaf, LedgerState, NO_SALT, REDACTED, RedactedEntry, RetentionScope};
 
 use super::reader::Reader;
 use super::tree::read_leaves;
@@ -242,7 +242,11 @@ fn check_shard(
         let next_ms = shard.sorted_runs().map(|run| run.first_ms).min().unwrap_or(u64::MAX);
         let at_ms =
             expired.first().and_then(|leaf| leaf_time_ms(leaf)).map(|at_ms| at_ms.min(next_ms));
-        let cutoff_ms = replayed.cutoff_ms(object.namespace == usage_log::NAMESPACE, now_ms);
+        let scope = match object.namespace {
+            usage_log::NAMESPACE => RetentionScope::Usage,
+            namespace => RetentionScope::Namespace(hex::encode(namespace.0)),
+        };
+        let cutoff_ms = replayed.cutoff_ms(&scope, now_ms);
         if at_ms.is_none() || at_ms > cutoff_ms {
             wrong.push("entries are marked as expired, but have not expired");
         }

@@ -39,7 +39,8 @@ pub struct Query {
     /// Selects only periods that are still running (`true`) or only those that have ended (`false`). `None` selects
     /// both.
     pub is_open: Option<bool>,
-    /// Selects only open periods whose total is at least this percentage of their limit.
+    /// Selects only open periods whose total is at least this percentage of their allowance plus their spent and unspent
+    /// credits.
     pub percent_min: Option<u64>,
 }
 
@@ -223,13 +224,10 @@ impl Page<'_> {
                 statement.allowance = limit.requests;
                 statement.plan.clone_from(&rule.terms.plan);
             }
-            let Statement { allowance, total, .. } = statement;
-            let has_credits = statement.credits.as_ref().is_some_and(|credits| credits.closing > 0);
-            let has_reached = |percent| match allowance {
-                // A prepaid limit has no allowance to take a share of. It is reached when its credits run out.
-                0 if has_credits => percent == 0,
-                _ => i128::from(total) * 100 >= i128::from(allowance) * i128::from(percent),
-            };
+            let Statement { allowance, total, paid_by_credits, .. } = statement;
+            let unspent = statement.credits.as_ref().map_or(0, |credits| credits.closing);
+            let prepaid = i128::from(allowance) + i128::from(paid_by_credits) + i128::from(unspent);
+            let has_reached = |percent| i128::from(total) * 100 >= prepaid * i128::from(percent);
             if self.selects(&statement) && self.query.percent_min.is_none_or(has_reached) {
                 let type_ = type_.clone();
                 let identifier = identifier.to_owned();

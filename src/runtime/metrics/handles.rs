@@ -86,8 +86,8 @@ metrics! {
             &["outcome"]);
         checks: IntCounterVec = counter_vec("tallykeep_checks_total",
             "Checks of this node's clients, by outcome: allowed, would_deny if allowed only because a limit is soft, \
-             or denied.",
-            &["outcome"]);
+             denied, or rejected. The type and the limit are set only for a stored policy.",
+            &["outcome", "type", "limit", "reason"]);
         queue_seconds: Histogram = timer("tallykeep_proposal_queue_seconds",
             "Seconds that a write waited on this node before it was sent to the leader.");
         group_requests: Histogram = histogram("tallykeep_group_requests",

@@ -113,3 +113,43 @@ async fn verify_accepts_an_exported_log_whose_oldest_entries_have_expired() {
         () = proven => {}
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bindings_expire_by_their_own_retentions_and_holds_and_all_of_them_verify() {
+    let directory = tempfile::tempdir().unwrap();
+    let wrangler = directory.path().join("wrangler.toml");
+    let bindings = r#"name = "local"
+        durable_objects.bindings = [
+            { name = "AUDIT_LOGGER", class_name = "AuditLogger" },
+            { name = "BANK", class_name = "AuditLogger", script_name = "bank" },
+            { name = "ALIAS", class_name = "AuditLogger", script_name = "bank" },
+        ]"#;
+    fs::write(&wrangler, bindings).unwrap();
+    let cluster = TestCluster::start_as(Setup::single(&format!("wrangler = {wrangler:?}"))).await;
+    let api = cluster.api();
+    for command in [
+        "settings set --binding BANK --retention 7years",
+        "legal-hold put case --reason test --binding BANK",
+    ] {
+        let (code, _, asked) = cluster.command(command).await;
+        assert!(code != Some(0) && asked.contains("BANK and ALIAS"), "{asked}");
+        cluster.command_ok(&format!("{command} --yes")).await;
+    }
+    let (_, _, asked) = cluster.command("settings set --binding BANK --retention none").await;
+    assert!(asked.contains("BANK and ALIAS will be deleted when they are 30d"), "{asked}");
+
+    let mut bundles = Vec::new();
+    for binding in ["BANK", "AUDIT_LOGGER"] {
+        api.log_at(1, &format!("/do/{binding}/name/{binding}/log"), ENTRY).await;
+        bundles.push(format!("/do/{binding}/name/{binding}/tlog/bundle"));
+        assert_proven(api, &[bundles.last().unwrap(), "/ledger/tlog/bundle"], "Proven").await;
+    }
+    cluster.command_ok("settings set --retention 2s --yes").await;
+    let has_expired = async || match api.get(1, &bundles[1]).await.status {
+        404 => Ok(()),
+        status => Err(format!("status {status}")),
+    };
+    wait_until("the log of the other binding has expired", has_expired).await;
+    cluster.command_ok("legal-hold release case").await;
+    assert_proven(api, &[&bundles[0], "/ledger/tlog/bundle"], "was changed from 30d").await;
+}

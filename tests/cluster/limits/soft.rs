@@ -86,7 +86,8 @@ async fn top_and_tail_commands_show_identifiers_that_exceed_a_soft_limit() {
             "1               RATE_LIMITER  api:ann  ann"
         ]
     );
-    assert_eq!(api.metric(1, "tallykeep_checks_total{outcome=\"would_deny\"}").await, Some(4.0));
+    let labels = r#"limit="trial",outcome="would_deny",reason="rate_limited",type="api""#;
+    assert_eq!(api.metric(1, &format!("tallykeep_checks_total{{{labels}}}")).await, Some(4.0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

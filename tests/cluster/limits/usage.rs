@@ -348,7 +348,7 @@ async fn usage_log_has_a_retention_setting_separate_from_audit_logs() {
     assert!(code != Some(0) && printed.contains("locked"), "{printed}");
     let (code, printed) =
         command("settings set --binding tallykeep.usage --objects-max 1 --yes").await;
-    assert!(code != Some(0) && printed.contains("no statement may be rejected"), "{printed}");
+    assert!(code != Some(0) && printed.contains("only the nodes write to it"), "{printed}");
 }
 
 #[tokio::test]

@@ -62,7 +62,7 @@ async fn metrics_of_a_node_report_its_request_counts_and_its_raft_role() {
     assert_eq!(increase(requests, &[r#"binding="AUDIT_LOGGER""#, r#"endpoint="/log""#]), 1.0);
     assert_eq!(increase(requests, &[r#"endpoint="other""#, r#"status="404""#]), 1.0);
     assert_eq!(increase("tallykeep_checks_total", &[r#"outcome="allowed""#]), 2.0);
-    assert_eq!(increase("tallykeep_checks_total", &[]), 5.0);
+    assert_eq!(increase("tallykeep_checks_total", &[r#"outcome="rejected""#]), 1.0);
     assert_eq!(increase("tallykeep_checks_total", &[r#"outcome="denied""#]), 3.0);
     // This node proposed the two allowed checks and the audit entry to the Raft log.
     assert!(increase("tallykeep_proposal_queue_seconds_count", &[]) >= 3.0);

@@ -116,6 +116,7 @@ impl Customer {
             identifier: self.name.to_owned(),
             cost: Cost::new(cost),
             limits: CheckLimits::Policy(POLICY.to_owned()),
+            entry: None,
         }
     }
 
@@ -526,7 +527,7 @@ impl Client {
 
     async fn send_settlement(&mut self, job: &Job, settlement: Settlement) -> Outcome {
         let (namespace, id) = (namespace().id(), job.reservation.id);
-        let settle = Settle { namespace, object: None, id, settlement, author: None };
+        let settle = Settle { namespace, object: None, id, settlement, author: None, entry: None };
         self.send_until_resolved(Operation::Settle(settle)).await
     }
 
@@ -541,7 +542,7 @@ impl Client {
             at_ms: Some(charge.at_ms.min(MIDNIGHT_MS)),
             author: None,
         };
-        let refund = Refund { scope, object, identifier, amount };
+        let refund = Refund { scope, object, identifier, amount, entry: None };
         match self.send_until_resolved(Operation::Refund(refund)).await {
             Outcome::Refunded { requests, metered, .. } if requests == charge.cost => {
                 self.count_by_period("refunds", charge.at_ms);

@@ -1,5 +1,7 @@
 //! The body of `/log`: an audit entry.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 
 use tallykeep_machine::{IndexedFields, NewEntry, ShardRef};
@@ -80,6 +82,34 @@ pub(super) fn parse_entry(
         indexed: tenants.indexed_fields(&entry, token_id)?,
         members: entry.members.into(),
     })
+}
+
+/// Parses the entry that is attached to the operation `action`. An entry must never cost a bill, so whatever `/log` would reject
+/// is repaired: a value that is not an object becomes the `details`, and `type` and `action` have defaults.
+pub(crate) fn parse_attached_entry(
+    json: &str,
+    action: &str,
+    token_id: Option<&str>,
+) -> Result<LogEntry> {
+    let mut json = match json.starts_with('{') {
+        true => Cow::Borrowed(json),
+        false => format!(r#"{{"details":{json}}}"#).into(),
+    };
+    loop {
+        let source = Source::new(json.as_bytes());
+        let missing = match Entry::parse_attached(&source, token_id) {
+            Err(EntryError::Missing(name)) => name,
+            parsed => {
+                let entry = parsed.map_err(invalid_entry)?;
+                let indexed = TenantRule::Any.indexed_fields(&entry, token_id)?;
+                return Ok(LogEntry { indexed, members: entry.members.into() });
+            }
+        };
+        let value = if missing == "type" { "billing" } else { action };
+        let rest = json[1..].trim_start();
+        let comma = if rest.starts_with('}') { "" } else { "," };
+        json = format!(r#"{{"{missing}":"{value}"{comma}{rest}"#).into();
+    }
 }
 
 /// Converts the reason why an entry is invalid into an API error.

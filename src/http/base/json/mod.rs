@@ -11,8 +11,8 @@ mod imported;
 mod mapping;
 mod query;
 
-pub(crate) use entry::TenantRule;
 pub use entry::{LogEntry, parse_log_body};
+pub(crate) use entry::{TenantRule, parse_attached_entry};
 pub(crate) use filter::{build_filter, parse_details_filter, parse_excluded_details};
 pub use imported::{ParsedImport, parse_import};
 pub(crate) use mapping::Mapping;

@@ -9,7 +9,7 @@ use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::bounds::QUERY_LIMIT_DEFAULT;
 use tallykeep_primitives::error::Result;
 use tallykeep_query::audit::feed::{Cursor, Start};
-use tallykeep_query::{Filter, GroupBy, Grouping, Order};
+use tallykeep_query::{DetailsPath, Filter, GroupBy, Grouping, Order};
 
 use super::filter::build_read_filter;
 
@@ -61,6 +61,7 @@ pub(crate) fn parse_count_body(body: &[u8]) -> Result<CountBody> {
     let grouping = Grouping {
         interval_ms: count.interval_ms.and_then(|ms| NonZeroU64::new(ms.get())),
         by: count.by.as_deref().map(GroupBy::parse).transpose()?,
+        sum: count.sum.as_deref().map(DetailsPath::parse).transpose()?,
     };
     Ok(CountBody {
         filter: build_read_filter(&source, count.read_filter())?,

@@ -15,6 +15,7 @@ use crate::base::json::{self, CountBody};
 use crate::base::response::raw_json_response;
 use crate::bounds::RESPONSE_BYTES_FREE;
 use crate::context::api::ClientApi;
+use crate::context::denial_record::count_left_out;
 use crate::context::scope::ObjectScope;
 use crate::middleware::auth::{describe_filter, set_audit_details};
 
@@ -25,10 +26,15 @@ pub(crate) async fn handle_count(api: ClientApi, scope: ObjectScope, body: Paylo
     set_audit_details(describe_filter(&filter));
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter, Some(&grouping)));
     let cursor = cursor.transpose()?;
-    let node = api.cluster.clone();
+    let (node, bindings) = (api.cluster.clone(), api.bindings.clone());
     let count = move |snapshot: &dyn Snapshot| {
         let counts = tallykeep_query::count(snapshot, &scope, &filter, &grouping, cursor.as_ref())?;
-        to_json(counts, find_gap(node.state(), &scope, &filter, node.now_ms())?)
+        let left_out = match cursor {
+            None => count_left_out((snapshot, node.state()), &bindings, &scope, &filter)?,
+            Some(_) => None,
+        };
+        let gap = find_gap(node.state(), &scope, &filter, node.now_ms())?;
+        to_json(counts, grouping.sum.is_some(), gap, left_out)
     };
     let json = api.run_query(move |snapshot| count(snapshot).map_err(Error::read_failed)).await?;
     if json.len() > RESPONSE_BYTES_FREE {
@@ -37,13 +43,32 @@ pub(crate) async fn handle_count(api: ClientApi, scope: ObjectScope, body: Paylo
     Ok(raw_json_response(json))
 }
 
-fn to_json(Counts { groups, cursor }: Counts, gap: Gap) -> io::Result<Vec<u8>> {
+fn to_json(
+    Counts { groups, sums, cursor }: Counts,
+    has_sum: bool,
+    gap: Gap,
+    denials_left_out: Option<u64>,
+) -> io::Result<Vec<u8>> {
     let total = groups.values().sum();
-    let group = |(Group { time_ms, value }, count)| {
-        let value = value.map(|value| RawValue::from_string(value.as_json().to_owned()));
-        Ok(api::GroupCount { time: time_ms, value: value.transpose()?, count })
+    let to_api_group = |(group, count): (Group, u64)| {
+        let sum = has_sum.then(|| sums.get(&group).copied().unwrap_or_default());
+        let value = group.value.map(|value| RawValue::from_string(value.as_json().to_owned()));
+        Ok(api::GroupCount {
+            time: group.time_ms,
+            value: value.transpose()?,
+            count,
+            sum: sum.map(|sum| sum.total),
+            unsummed: sum.map(|sum| count - sum.entries),
+        })
     };
-    let counts = groups.into_iter().map(group).collect::<io::Result<_>>()?;
-    let Gap { expired_until_ms: expired_until, archived_until_ms: archived_until } = gap;
-    Ok(serde_json::to_vec(&api::Counts { counts, total, cursor, expired_until, archived_until })?)
+    Ok(serde_json::to_vec(&api::Counts {
+        counts: groups.into_iter().map(to_api_group).collect::<io::Result<_>>()?,
+        total,
+        sum: has_sum.then(|| sums.values().map(|sum| sum.total).sum()),
+        unsummed: has_sum.then(|| total - sums.values().map(|sum| sum.entries).sum::<u64>()),
+        cursor,
+        expired_until: gap.expired_until_ms,
+        archived_until: gap.archived_until_ms,
+        denials_left_out,
+    })?)
 }

@@ -26,6 +26,7 @@ use crate::base::parameters::LogParameters;
 use crate::base::response::{json_response, raw_json_response};
 use crate::bounds::{EXPORT_CHUNK_BYTES, RESPONSE_BYTES_FREE};
 use crate::context::api::ClientApi;
+use crate::context::denial_record::count_left_out;
 use crate::context::idempotency::{KeyHeader, mark_replayed};
 use crate::context::scope::ObjectScope;
 use crate::middleware::auth::{describe_filter, set_audit_details};
@@ -62,7 +63,7 @@ pub(crate) async fn query_entries(api: ClientApi, scope: ObjectScope, body: Payl
     let scope = scope.query_scope(&mut filter)?;
     set_audit_details(describe_filter(&filter));
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter, None)).transpose()?;
-    let node = api.cluster.clone();
+    let (node, bindings) = (api.cluster.clone(), api.bindings.clone());
     let mut budget = PageBudget::new(&api);
     let read = move |snapshot: &dyn Snapshot| {
         let mut reserve = |bytes| budget.try_reserve(bytes);
@@ -70,13 +71,17 @@ pub(crate) async fn query_entries(api: ClientApi, scope: ObjectScope, body: Payl
         let page = page.map_err(Error::read_failed)?;
         let gap =
             find_gap(node.state(), &scope, &filter, node.now_ms()).map_err(Error::read_failed)?;
+        let left_out = match cursor {
+            None => count_left_out((snapshot, node.state()), &bindings, &scope, &filter),
+            Some(_) => Ok(None),
+        };
         match budget.error {
             Some(rejection) if page.entries.is_empty() => Err(rejection),
-            _ => Ok((page, gap)),
+            _ => Ok((page, gap, left_out.map_err(Error::read_failed)?)),
         }
     };
-    let (page, gap) = api.run_query(read).await?;
-    Ok(page_response(page, gap))
+    let (page, gap, left_out) = api.run_query(read).await?;
+    Ok(page_response(page, gap, left_out))
 }
 
 /// Builds the response for a stored entry with this id.
@@ -116,7 +121,11 @@ impl PageBudget {
 
 /// Builds the response `{"entries":[…],"count":n,"cursor":"…","expiredUntil":ms,"archivedUntil":ms}`, with the
 /// entries' stored bytes.
-fn page_response(Page { entries, cursor }: Page, gap: Gap) -> Response {
+fn page_response(
+    Page { entries, cursor }: Page,
+    gap: Gap,
+    denials_left_out: Option<u64>,
+) -> Response {
     let mut rest = String::new();
     if let Some(cursor) = cursor {
         let cursor = serde_json::to_string(&cursor).expect("a string serializes to JSON");
@@ -127,6 +136,9 @@ fn page_response(Page { entries, cursor }: Page, gap: Gap) -> Response {
     }
     if let Some(archived_ms) = gap.archived_until_ms {
         rest += &format!(r#","archivedUntil":{archived_ms}"#);
+    }
+    if let Some(count) = denials_left_out {
+        rest += &format!(r#","denialsLeftOut":{count}"#);
     }
     entries_response(entries, &rest)
 }
@@ -199,16 +211,19 @@ mod tests {
         let entries = [r#"{"id":"a"}"#, r#"{"id":"b"}"#].map(Into::into).into();
         let more = Page { entries, cursor: Some("next".into()) };
         let body = r#"{"entries":[{"id":"a"},{"id":"b"}],"count":2,"cursor":"next"}"#;
-        assert_eq!(text(page_response(more, Gap::default())).await, body);
+        assert_eq!(text(page_response(more, Gap::default(), None)).await, body);
         let empty = Page { entries: vec![], cursor: None };
-        assert_eq!(text(page_response(empty, Gap::default())).await, r#"{"entries":[],"count":0}"#);
+        assert_eq!(
+            text(page_response(empty, Gap::default(), None)).await,
+            r#"{"entries":[],"count":0}"#
+        );
     }
 
     #[tokio::test]
     async fn a_large_page_response_contains_all_entries_and_matches_its_content_length() {
         let entry = Bytes::from(format!("{:?}", "x".repeat(EXPORT_CHUNK_BYTES / 3)));
         let response =
-            page_response(Page { entries: vec![entry; 10], cursor: None }, Gap::default());
+            page_response(Page { entries: vec![entry; 10], cursor: None }, Gap::default(), None);
         let announced = response.body().size_hint().exact().unwrap();
         let body = text(response).await;
         assert_eq!(body.len() as u64, announced);

@@ -31,6 +31,7 @@ use crate::base::parameters::{ExportParameters, Format, invalid_parameter, parse
 use crate::base::stream::{self, ChunkSender, ClientError, DetectsTruncation};
 use crate::bounds::EXPORT_CHUNK_BYTES;
 use crate::context::api::ClientApi;
+use crate::context::denial_record::count_left_out;
 use crate::context::scope::ObjectScope;
 
 /// `X-Csv-Escape`: how cells that a spreadsheet would execute are escaped.
@@ -43,6 +44,8 @@ const ARCHIVED_UNTIL: HeaderName = HeaderName::from_static("x-archived-until");
 const RESTORE_TIME: HeaderName = HeaderName::from_static("x-restore-time");
 /// `X-Redacted-Omitted`: up to this many entries of the period are redacted, so the filter cannot match them.
 pub(crate) const REDACTED_OMITTED: HeaderName = HeaderName::from_static("x-redacted-omitted");
+/// `X-Denials-Left-Out`: this many denials of the period are missing from their record.
+const DENIALS_LEFT_OUT: HeaderName = HeaderName::from_static("x-denials-left-out");
 
 /// How long rare matches wait for a full chunk. A proxy would end a silent response, and a waiting entry would escape a
 /// redaction.
@@ -86,7 +89,13 @@ async fn start_export(api: &ClientApi, scope: Scope, parameters: ExportParameter
     let ExportParameters { format, filter, .. } = parameters;
     let gap = find_gap(api.cluster.state(), &scope, &filter, api.cluster.now_ms());
     let gap = gap.map_err(Error::read_failed)?;
-    let mut walk = Walk::new(&scope, filter);
+    let (node, bindings) = (api.cluster.clone(), api.bindings.clone());
+    let open = move || {
+        let left_out = count_left_out((&*snapshot, node.state()), &bindings, &scope, &filter)?;
+        Ok((snapshot, Walk::new(&scope, filter), left_out))
+    };
+    let (snapshot, mut walk, left_out) =
+        background::blocking(open).await.map_err(Error::read_failed)?;
     // The reader thread may exit after the writer thread, and must not outlive the claim.
     let reading = claim.clone();
     let mut next = prefetch(move || {
@@ -97,6 +106,7 @@ async fn start_export(api: &ClientApi, scope: Scope, parameters: ExportParameter
         let chunk = next()?;
         Ok(chunk.map(|chunk| chunk.into_iter().map(|found| found.text).collect()))
     });
+    response.headers_mut().extend(left_out.map(|count| (DENIALS_LEFT_OUT, count.into())));
     add_gap_headers(&mut response, gap);
     Ok(response)
 }

@@ -13,8 +13,8 @@ use uuid::Uuid;
 
 use tallykeep_api_types::{Endorsement, SuccessResponse};
 use tallykeep_custody::SignRequest;
-use tallykeep_machine::audit::ledger;
-use tallykeep_machine::{ObjectRef, Settings, Shard};
+use tallykeep_machine::audit::{denials, ledger};
+use tallykeep_machine::{NamespaceId, ObjectRef, Settings, Shard};
 use tallykeep_primitives::bounded::EntryTimeMs;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::audit::tree::{self, LocatedEntry};
@@ -39,6 +39,7 @@ pub(crate) async fn get_entry_proof(
     scope: ObjectScope,
     entry: ProofParameters,
 ) -> HttpResult {
+    require_evidence(scope.namespace.id())?;
     let mut filter = Filter::default();
     let scope = scope.query_scope(&mut filter)?;
     prove(&api, scope, filter, entry).await
@@ -176,7 +177,18 @@ impl FromRequestParts<Arc<Api>> for TargetLog {
         if target.route().is_some_and(|route| route.path.starts_with("/ledger")) {
             return Ok(Self(ledger::object_ref()));
         }
-        Ok(target.object(&api.bindings).map(|(object, _)| Self(object))?)
+        let (object, _) = target.object(&api.bindings)?;
+        if target.route().is_some_and(|route| route.path.contains("/tlog/")) {
+            require_evidence(object.namespace)?;
+        }
+        Ok(Self(object))
+    }
+}
+
+fn require_evidence(namespace: NamespaceId) -> Result<()> {
+    match namespace {
+        denials::NAMESPACE => Err(Error::not_found("denials are not evidence, and have no proofs")),
+        _ => Ok(()),
     }
 }
 

@@ -17,12 +17,12 @@ use tallykeep_api_types::{
     RepeatedRedactions,
 };
 use tallykeep_archive::{Criteria, ERRORS_MAX, Search};
-use tallykeep_machine::audit::{legal_hold, redaction};
+use tallykeep_machine::audit::{denials, legal_hold, redaction};
 use tallykeep_machine::format::REDACT_ENTRIES_MAX;
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{
-    Field, NamespaceId, ObjectRef, Operation, Outcome, Redact, RedactStatus, Rejection, Settings,
-    keys,
+    Field, NamespaceId, ObjectRef, Operation, Outcome, Redact, RedactStatus, Rejection, SINCE_0_7,
+    Settings, keys,
 };
 use tallykeep_primitives::altered::Source;
 use tallykeep_primitives::bounded::EntryTimeMs;
@@ -43,6 +43,7 @@ use crate::bindings::Class;
 use crate::bounds::ARCHIVE_SEARCH_TIME_MAX;
 use crate::context::api::{Api, ApiState, ClientApi};
 use crate::context::calls::{COPIES, report_copies};
+use crate::handlers::limits;
 use crate::middleware::auth::{describe_filter, set_audit_details};
 
 /// How long a redaction that has begun waits for disk space, and how often it tries.
@@ -108,10 +109,15 @@ pub(crate) async fn redact_matching(api: ClientApi, body: Payload) -> HttpResult
     let mut filter = Filter { matches_whole_ids: true, ..filter };
     let binding = api.bindings.resolve(Class::AuditLogger, new.binding.as_deref())?;
     let mut what = describe_filter(&filter);
+    // A search for mentions is repeated for each binding, and would count the same denials each time.
+    let denial_filter = to_denial_filter(&filter).filter(|_| {
+        let is_search = new.mentions && new.dry_run;
+        new.log.is_none() && binding.name != denials::NAME && !is_search
+    });
     if new.mentions {
         what["mentions"] = json!(true);
         // The `userId` of a usage log is the customer, who may be a tenant.
-        let is_usage = binding.namespace.id() == usage_log::NAMESPACE;
+        let is_usage = [usage_log::NAMESPACE, denials::NAMESPACE].contains(&binding.namespace.id());
         filter.include_mentions(if is_usage { Field::UserId } else { Field::Tenant });
         if filter.mentioned.is_none() {
             return Err(Error::invalid_field("mentions: only allowed with userId or tenant").into());
@@ -134,7 +140,15 @@ pub(crate) async fn redact_matching(api: ClientApi, body: Payload) -> HttpResult
     let redaction = async {
         // The cluster comes first, so that an entry that expires meanwhile is found in the archive.
         if from.is_none() {
+            let has_denials = denial_filter.is_some() || binding.name == denials::NAME;
+            if has_denials && api.cluster.progress().borrow().version >= SINCE_0_7 {
+                limits::denials::store_all(&api).await;
+            }
             redact_selected(&api, selection, &mut tally).await?;
+            if let Some(filter) = denial_filter {
+                let selection = Selection::in_namespace(denials::NAMESPACE, filter);
+                redact_selected(&api, selection, &mut tally).await?;
+            }
         }
         let criteria = Criteria { filter, log, is_dry_run: new.dry_run, ..Criteria::default() };
         let namespace = binding.namespace.id();
@@ -144,6 +158,15 @@ pub(crate) async fn redact_matching(api: ClientApi, body: Payload) -> HttpResult
     };
     let done = redaction.await;
     tally.into_response(done, what)
+}
+
+/// Returns the filter for the denials of the users, addresses or tenants that `filter` erases. Returns `None` if it selects only some of
+/// their entries, other than by time.
+fn to_denial_filter(filter: &Filter) -> Option<Filter> {
+    let mut rest = filter.clone();
+    let named = [Field::UserId, Field::Ip, Field::Tenant].map(|field| rest.texts.remove(&field));
+    let ids = named.into_iter().flatten().next()?;
+    rest.is_time_only().then(|| Filter { texts: [(Field::UserId, ids)].into(), ..rest })
 }
 
 /// Parses the shard number and the index at which the search of the archive resumes.
@@ -264,7 +287,12 @@ async fn redact_selected(
             continue;
         }
         if tally.is_dry_run {
-            tally.preview(api, &object.title(), entries.iter().map(|(_, at_ms)| *at_ms))?;
+            tally.preview(
+                api,
+                object.namespace,
+                &object.title(),
+                entries.iter().map(|(_, at_ms)| *at_ms),
+            )?;
         } else {
             let entries: Vec<_> = entries.into_iter().map(|(entry, _)| entry).collect();
             redact_entries(api, &object, &entries, tally).await?;
@@ -283,7 +311,9 @@ async fn redact_archived(
     tally: &mut Summary,
 ) -> Result<()> {
     let url = deadline::scope(api.cluster.read(Settings::load)).await?.archive;
-    if url.is_none() && !deadline::scope(has_archived(api)).await? {
+    if namespace == denials::NAMESPACE
+        || (url.is_none() && !deadline::scope(has_archived(api)).await?)
+    {
         return Ok(());
     }
     let _slot = deadline::scope(api.work.exports.acquire(api.client)).await?;
@@ -303,9 +333,12 @@ async fn redact_archived(
         let new: Vec<_> = found.into_iter().filter(|it| it.1.is_none()).map(|it| it.0).collect();
         for entries in new.chunks(REDACT_ENTRIES_MAX) {
             if tally.is_dry_run {
-                tally.preview(api, &title, entries.iter().map(|entry| entry.at_ms))?;
+                tally.preview(api, namespace, &title, entries.iter().map(|entry| entry.at_ms))?;
             } else {
-                let redact = Operation::RedactArchived(shard, entries.to_vec());
+                let redact = match api.cluster.progress().borrow().version >= SINCE_0_7 {
+                    true => Operation::RedactArchivedIn(namespace, shard, entries.to_vec()),
+                    false => Operation::RedactArchived(shard, entries.to_vec()),
+                };
                 tally.add(&title, redact_batch(api, redact, entries.len()).await?);
             }
         }
@@ -407,8 +440,15 @@ impl Summary {
     }
 
     /// Counts entries as a redaction would, given their times in ms since the Unix epoch.
-    fn preview(&mut self, api: &Api, title: &str, all_ms: impl Iterator<Item = u64>) -> Result<()> {
-        let holds = legal_hold::list(api.cluster.state()).map_err(Error::read_failed)?;
+    fn preview(
+        &mut self,
+        api: &Api,
+        namespace: NamespaceId,
+        title: &str,
+        all_ms: impl Iterator<Item = u64>,
+    ) -> Result<()> {
+        let holds = legal_hold::list_for_namespace(api.cluster.state(), namespace)
+            .map_err(Error::read_failed)?;
         all_ms.for_each(|ms| self.add_entry(title, legal_hold::overlaps_hold(&holds, ms, ms)));
         Ok(())
     }

@@ -13,6 +13,7 @@ use serde_json::json;
 use tallykeep_api_types as api;
 use tallykeep_api_types::{HOW_TO_CONFIRM, QuotaChange, SettingsChange};
 use tallykeep_archive::Archive;
+use tallykeep_machine::audit::denials;
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{Demand, Outcome, Rejection, Settings, SettingsRecord};
 use tallykeep_primitives::bounded::Integer;
@@ -23,6 +24,7 @@ use tallykeep_query::ExpiryPreview;
 use crate::base::body::Payload;
 use crate::base::error::{self, HttpResult, Problem};
 use crate::base::response::{iso_time, json_response};
+use crate::bindings::Class;
 use crate::context::api::{Api, ApiState, ClientApi};
 use crate::handlers::audit::redactions::has_archived;
 use crate::handlers::revision::{expected_revision, with_revision};
@@ -106,9 +108,23 @@ fn merge_change(api: &Api, mut settings: Settings, change: &SettingsChange) -> R
     let keys = &mut settings.idempotency;
     keys.retention_ms = change.idempotency_retention_ms.map_or(keys.retention_ms, Integer::get);
     keys.responses_max = change.idempotency_responses_max.map_or(keys.responses_max, Integer::get);
+    if let Some(retention_ms) = change.denial_retention_ms {
+        let quota = settings.quotas.entry(denials::NAMESPACE).or_default();
+        quota.retention_ms = Some(retention_ms.map_or(0, Integer::get));
+    }
+    for (binding, retention_ms) in &change.binding_retentions_ms {
+        if [usage_log::NAME, denials::NAME].contains(&&**binding) {
+            let why = format!(
+                "{binding} has a setting of its own: usageRetentionMs or denialRetentionMs"
+            );
+            return Err(Error::invalid_field(why));
+        }
+        let namespace = api.bindings.resolve(Class::AuditLogger, Some(binding))?.namespace.id();
+        settings.quotas.entry(namespace).or_default().retention_ms = retention_ms.map(Integer::get);
+    }
     for (binding, change) in &change.quotas {
-        if binding == usage_log::NAME {
-            let why = format!("quotas: {binding} has none, because no statement may be rejected");
+        if [usage_log::NAME, denials::NAME].contains(&&**binding) {
+            let why = format!("quotas: {binding} has none, because only the nodes write to it");
             return Err(Error::invalid_field(why));
         }
         if *change == QuotaChange::default() {
@@ -140,6 +156,33 @@ async fn describe_irreversible_effects(
             "Audit entries, including those of the admin audit log, will be deleted when they are {retention} old."
         ));
     }
+    let mut notices = Vec::new();
+    let mut lock_changes = Vec::new();
+    for namespace in before.settings.list_namespaces_with_retention(after) {
+        let names = api.bindings.name_namespace(namespace);
+        let bindings = names.join(" and ");
+        let [old, new] =
+            [&before.settings, after].map(|of| of.quotas.get(&namespace)?.retention_ms);
+        let [old_ms, new_ms] = [&before.settings, after].map(|of| of.retention_for_ms(namespace));
+        let age = format_ms(new_ms);
+        if new_ms < old_ms || (new.is_some() && !before.awaited.is_empty()) {
+            effects.push(format!(
+                "The entries of {bindings} will be deleted when they are {age} old."
+            ));
+        } else if new.is_some() && after.retention_ms < before.effective_retention_ms() {
+            notices.push(format!("The entries of {bindings} keep their own retention of {age}."));
+        }
+        if old != new && names.len() > 1 {
+            notices.push(format!(
+                "{bindings} have the same objects, so all of them get a retention of {age}."
+            ));
+        }
+        if after.retention_locked && (old_ms != new_ms || !before.settings.retention_locked) {
+            lock_changes.push(format!(
+                "The retention of {bindings} can never again be shorter than {age}."
+            ));
+        }
+    }
     if before.settings.archive.is_some() && after.archive.is_none() {
         effects.push("Audit entries will be deleted without being archived.".to_owned());
     }
@@ -160,6 +203,7 @@ async fn describe_irreversible_effects(
             (held > 0).then(|| format!("Legal holds keep {held} more entries of that time.")),
         );
     }
+    effects.append(&mut notices);
     // The URL of an archive that was turned off is not stored, so this may also be the same one again.
     if before.settings.archive != after.archive
         && (before.settings.archive.is_some() || has_archived(api).await?)
@@ -178,6 +222,7 @@ async fn describe_irreversible_effects(
         effects
             .push(format!("Usage statements can never be kept for less than {usage_retention}."));
     }
+    effects.append(&mut lock_changes);
     if after.usage_retention_ms < before.settings.usage_retention_ms {
         effects
             .push(format!("Usage statements will be deleted when they are {usage_retention} old."));
@@ -191,7 +236,15 @@ fn settings_response(api: &Api, settings: &Settings, revision: u64) -> Response 
             settings.quotas.get(&binding.namespace.id()).copied().unwrap_or_default();
         (binding.name.clone(), api::Quota { object_max_bytes, objects_max })
     });
+    let own_retentions =
+        settings.list_namespaces_with_retention(settings).into_iter().flat_map(|id| {
+            let names = api.bindings.name_namespace(id).into_iter();
+            names.map(move |name| (name, settings.retention_for_ms(id)))
+        });
     let response = json_response(&api::Settings {
+        binding_retentions_ms: own_retentions.collect(),
+        denial_retention_ms: Some(settings.retention_for_ms(denials::NAMESPACE))
+            .filter(|ms| *ms > 0),
         revision,
         retention_ms: settings.retention_ms,
         usage_retention_ms: settings.usage_retention_ms,

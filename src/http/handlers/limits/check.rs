@@ -21,7 +21,7 @@ use tallykeep_primitives::bounds::TIME_MS_MAX;
 use tallykeep_primitives::denial::DenialReason;
 use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_primitives::scopes::Scopes;
-use tallykeep_propose::Proposed;
+use tallykeep_propose::{Proposed, count_invalid_checks};
 
 use super::{addresses, rejections};
 use crate::base::error::{self, HttpResult, Problem};
@@ -76,7 +76,8 @@ pub(crate) async fn check(
     request: WriteRequest,
 ) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
-    let check = build_check(&scope, body.parse(parse_check)?)?;
+    let check = body.parse(parse_check).and_then(|check| build_check(&scope, check));
+    let check = check.inspect_err(|_| count_invalid_checks(1))?;
     let mut subject = api.tail.capture_subject(&check.object, &check.identifier);
     let mut is_guide = matches!(check.limits.own().map(|own| &own[..]), Some([limit]) if limit.is_basic_fixed_window());
     let result = api.proposer.execute_and_keep(key, Operation::Check(check)).await;
@@ -93,7 +94,8 @@ pub(crate) async fn check(
 /// `POST /charge`: counts a cost like a check, even if it exceeds the limits.
 pub(crate) async fn charge(State(api): ApiState, request: WriteRequest) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
-    let charge = build_charge(&scope, body.parse_strict()?)?;
+    let charge = body.parse_strict().and_then(|charge| build_charge(&scope, charge));
+    let charge = charge.inspect_err(|_| count_invalid_checks(1))?;
     let subject = api.tail.capture_subject(&charge.check.object, &charge.check.identifier);
     let result = api.proposer.execute_and_keep(key, Operation::Charge(charge)).await;
     Ok(tail::attach_subjects(
@@ -105,7 +107,9 @@ pub(crate) async fn charge(State(api): ApiState, request: WriteRequest) -> HttpR
 /// `POST /refund`: refunds requests that a check or a charge has counted.
 pub(crate) async fn refund(State(api): ApiState, request: WriteRequest) -> HttpResult {
     let WriteRequest { scope, key, body } = request;
-    let api::Refund { identifier, r#type, amount, time } = body.parse_strict()?;
+    let api::Refund { identifier, r#type, amount, time, entry, entry_binding } =
+        body.parse_strict()?;
+    let entry = scope.build_entry("refund", entry, entry_binding)?;
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
     // The response to a refund reveals the policy's limit names.
     r#type.as_ref().map_or(Ok(()), |type_| scope.authorize_policy(type_, &identifier))?;
@@ -130,7 +134,7 @@ pub(crate) async fn refund(State(api): ApiState, request: WriteRequest) -> HttpR
         type_ => RefundScope::All(type_),
     };
     let amount = amount.zero_unnamed_limits();
-    let refund = Refund { scope, object, identifier: identifier.clone().into(), amount };
+    let refund = Refund { scope, object, identifier: identifier.clone().into(), amount, entry };
     let result = api.proposer.execute(key, Operation::Refund(refund)).await;
     Ok(tail::attach_subjects(subject, to_refund_response(result, explain).into_response()))
 }
@@ -232,20 +236,30 @@ pub(crate) fn parse_check(body: &[u8]) -> Result<api::Check> {
 
 /// Validates the body of a charge, and builds its command.
 pub(crate) fn build_charge(scope: &ObjectScope, body: api::Charge) -> Result<Charge> {
-    let api::Charge { identifier, r#type, config, cost, time } = body;
+    let api::Charge { identifier, r#type, config, cost, time, entry, entry_binding } = body;
     if time.is_some() && config.is_some() {
         return Err(Error::invalid_field(
             "time: not allowed with a config, which is never metered",
         ));
     }
-    let check = build_check(scope, api::Check { identifier, r#type, config, cost, strict: true })?;
+    let check = api::Check {
+        identifier,
+        r#type,
+        config,
+        cost,
+        strict: true,
+        entry: None,
+        entry_binding: None,
+    };
+    let entry = scope.build_entry("charge", entry, entry_binding)?;
+    let check = Check { entry, ..build_check(scope, check)? };
     let author = time.and_then(|_| scope.restrictions.token_name());
     Ok(Charge { check, at_ms: time.map(TimeMs::get), author })
 }
 
 /// Validates the body of a check, and builds its command.
 pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check> {
-    let api::Check { identifier, r#type, config, cost, strict } = body;
+    let api::Check { identifier, r#type, config, cost, strict, entry, entry_binding } = body;
     // The functions of the Durable Objects guide must never fail. They send no cost, or 0 to probe the cluster.
     let is_strict = strict || cost.as_ref().is_some_and(|cost| !cost.is_zero());
     let object = scope.allowed_limiter(r#type.as_deref(), &identifier)?;
@@ -270,7 +284,8 @@ pub(crate) fn build_check(scope: &ObjectScope, body: api::Check) -> Result<Check
         (None, None) => return Err(Error::invalid_field(CONFIG_REQUIRED)),
     };
     let cost = cost.unwrap_or_default();
-    Ok(Check { object, identifier: identifier.into(), cost, limits })
+    let entry = scope.build_entry("check", entry, entry_binding)?;
+    Ok(Check { object, identifier: identifier.into(), cost, limits, entry })
 }
 
 /// Builds the response to a reset. If the URL names an object, the response is exactly as in the Durable Objects guide.

@@ -1,7 +1,6 @@
 //! `/admin/denials`, `/admin/activity` and `/admin/limiters/top`: how many checks were denied, whose, and why.
 //!
-//! A denial changes no replicated state. Only the node that sent it remembers it, so a view of the cluster must ask all
-//! nodes.
+//! Only the node that sent a denial knows it until it stores its sums, so a view of the cluster must also ask all nodes.
 
 use std::cmp::Reverse;
 
@@ -10,29 +9,50 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use tallykeep_api_types as api;
-use tallykeep_machine::{NamespaceId, ObjectRef};
+use tallykeep_machine::audit::denials;
+use tallykeep_machine::{NamespaceId, ObjectRef, Snapshot};
 use tallykeep_peer::CallError;
 use tallykeep_primitives::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
-use tallykeep_primitives::error::Result;
+use tallykeep_primitives::error::{Error, Result};
+use tallykeep_propose::bounds::DENIALS_LISTED_MAX;
 use tallykeep_propose::{CheckCounts, Denials, LimiterDenials};
+use tallykeep_query::{Filter, Scope};
 
 use crate::base::error::HttpResult;
 use crate::base::parameters::{DenialsParameters, TopParameters};
 use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::bounds::DENIALS_TIMEOUT;
-use crate::context::api::{Api, ApiState};
-use crate::context::calls::{ACTIVITY, DENIALS};
+use crate::context::api::{Api, ApiState, ClientApi};
+use crate::context::calls::{ACTIVITY, DENIALS, STORE_DENIALS, store_denials};
+use crate::context::denial_record::{count_left_out, read_sums};
 
-/// `GET /admin/denials`: lists the denials of an identifier that the reachable nodes remember.
-pub(crate) async fn list(State(api): ApiState, query: DenialsParameters) -> HttpResult {
+/// Denials with one cause are listed together, unless they are this far apart, in ms.
+const PAUSE_MS_MIN: u64 = 10 * 60 * 1000;
+
+/// `GET /admin/denials`: lists the latest denials of an identifier, from the record and from the reachable nodes.
+pub(crate) async fn list(api: ClientApi, query: DenialsParameters) -> HttpResult {
     let identifier = String::from(query.identifier);
-    let mut found = api.proposer.find_denials(&identifier);
+    let (node, bindings, wanted) = (api.cluster.clone(), api.bindings.clone(), identifier.clone());
+    let read = move |snapshot: &dyn Snapshot| {
+        let (scope, all) = (Scope::Namespace(denials::NAMESPACE), Filter::default());
+        let left_out = count_left_out((snapshot, node.state()), &bindings, &scope, &all)?;
+        Ok((read_sums(snapshot, &bindings, &wanted)?, left_out.unwrap_or(0)))
+    };
+    let (mut found, denials_left_out) =
+        api.run_query(move |snapshot| read(snapshot).map_err(Error::read_failed)).await?;
+    found.extend(api.proposer.lock_denials().find(&identifier));
     let (replies, unreachable_nodes) =
         ask_peers(&api, |id| api.cluster.call(id, DENIALS, &identifier)).await;
     found.extend(replies.into_iter().flat_map(|(_, denials)| denials));
     let denials = merge(found).into_iter().filter_map(|one| to_api_denial(&api, one)).collect();
-    Ok(json_response(&api::Denials { denials, unreachable_nodes }))
+    Ok(json_response(&api::Denials { denials, unreachable_nodes, denials_left_out }))
+}
+
+/// Has all reachable nodes store their sums now, so that a redaction finds them.
+pub(crate) async fn store_all(api: &Api) {
+    let peers = ask_peers(api, |id| api.cluster.call(id, STORE_DENIALS, &()));
+    tokio::join!(peers, store_denials(&api.monitored));
 }
 
 /// `GET /admin/limiters/top`: lists the limiters with the most denials on this node. The counts are approximate.
@@ -53,7 +73,7 @@ pub(crate) async fn show_activity(State(api): ApiState, query: TopParameters) ->
     let mut nodes = Vec::new();
     let mut limiters = Vec::new();
     for (node, (counts, top)) in
-        replies.into_iter().chain([(api.cluster.id(), (CheckCounts::read(), own))])
+        replies.into_iter().chain([(api.cluster.id(), (api.proposer.count_checks(), own))])
     {
         let CheckCounts { start_ms, elapsed_ms, allowed, denied } = counts;
         nodes.push(api::NodeChecks { node, start_time: start_ms, elapsed_ms, allowed, denied });
@@ -111,15 +131,20 @@ fn to_api_limiter(api: &Api, ranked: LimiterDenials) -> Option<api::TopLimiter> 
     })
 }
 
-/// Adds up the denials that have the same limiter and cause, and returns the newest first.
+/// Adds up the denials that have the same limiter and cause and no pause between them. Returns the newest, newest first.
 fn merge(mut found: Vec<(ObjectRef, Denials)>) -> Vec<(ObjectRef, Denials)> {
     found.sort_by_key(|(_, denials)| Reverse(denials.last_ms));
     let mut merged: Vec<(ObjectRef, Denials)> = Vec::new();
     for (object, denials) in found {
-        let mut of_limiter = merged.iter_mut().filter(|(other, _)| other.id == object.id);
-        match of_limiter.find(|(_, later)| later.has_same_cause(&denials)) {
-            Some((_, later)) => later.add_earlier(&denials),
-            None => merged.push((object, denials)),
+        let continues = |(other, later): &(ObjectRef, Denials)| {
+            other.id == object.id
+                && later.has_same_cause(&denials)
+                && later.first_ms < denials.last_ms.saturating_add(PAUSE_MS_MIN)
+        };
+        match merged.iter().position(continues) {
+            Some(index) => merged[index].1.add(&denials),
+            None if merged.len() < DENIALS_LISTED_MAX => merged.push((object, denials)),
+            None => {}
         }
     }
     merged

@@ -24,7 +24,7 @@ pub(crate) fn explain_check(
     position: usize,
     rejection: Rejection,
 ) -> Error {
-    let Check { object, identifier, cost, limits } = match operation {
+    let Check { object, identifier, cost, limits, .. } = match operation {
         Operation::Check(check) | Operation::Charge(Charge { check, .. }) => check,
         Operation::CheckAll(all) => &all.checks[position],
         _ => return from_rejection(rejection),

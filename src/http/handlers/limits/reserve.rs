@@ -19,11 +19,12 @@ use tallykeep_api_types::{
 use tallykeep_machine::limits::reservation;
 use tallykeep_machine::limits::reservation::{ReservationRecord, ReservedCounts};
 use tallykeep_machine::{
-    Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewReservation, Operation,
+    Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewEntry, NewReservation, Operation,
     OperationResult, Outcome, Rejection, Reservation, ReservationState, Reserve, Settle,
     Settlement, View,
 };
 use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_propose::count_invalid_checks;
 use tallykeep_runtime::deadline;
 
 use super::check::{self, ResponseForm};
@@ -56,8 +57,8 @@ pub(crate) async fn reserve(
     api: ClientApi,
     WriteRequest { scope, key, body }: WriteRequest,
 ) -> HttpResult {
-    let body = body.parse_strict()?;
-    let (all, is_single) = build_reservation(&scope, api.client, body)?;
+    let built = body.parse_strict().and_then(|body| build_reservation(&scope, api.client, body));
+    let (all, is_single) = built.inspect_err(|_| count_invalid_checks(1))?;
     Ok(check_atomically(&api, key, all, is_single).await)
 }
 
@@ -65,6 +66,7 @@ pub(crate) async fn reserve(
 pub(crate) async fn reserve_batch(api: ClientApi, request: BatchRequest) -> HttpResult {
     let (_, Batch { items, keys, .. }) =
         request.parse(|scope, reserve, _| build_reservation(scope, api.client, reserve))?;
+    count_invalid_checks(items.iter().filter(|item| item.is_err()).count());
     let checks = items.iter().flatten().flat_map(|(all, _)| &all.checks);
     let policies = fallback::read_policy_limits(&api, checks.collect()).await?;
     let requests = items.iter().map(|item| match item {
@@ -113,8 +115,21 @@ fn build_reservation(
     let has_more = r#type.is_some() || config.is_some() || cost.is_some();
     let (checks, is_single) = match (identifier, checks) {
         (Some(identifier), None) => {
-            let one = api::Check { identifier, r#type, config, cost, strict: true };
+            let one = api::Check {
+                identifier,
+                r#type,
+                config,
+                cost,
+                strict: true,
+                entry: None,
+                entry_binding: None,
+            };
             (vec![check::build_check(scope, one)?], true)
+        }
+        (None, Some(checks)) if checks.iter().any(|check| check.entry.is_some()) => {
+            return Err(Error::invalid_field(
+                "entry: a reservation bills nothing, so give it to the commit",
+            ));
         }
         (None, Some(checks)) if !has_more => (build_checks(scope, checks)?, false),
         (None, None) => {
@@ -276,14 +291,15 @@ pub(crate) async fn commit(
     body: Payload,
 ) -> HttpResult {
     // Nothing is required, so the body may be missing.
-    let api::Commit { cost, failed } = match body.bytes() {
+    let api::Commit { cost, failed, entry, entry_binding } = match body.bytes() {
         [] => api::Commit::default(),
         // Ignoring a misspelled `cost` would irreversibly charge the reserved cost.
         _ => body.parse_strict()?,
     };
     let id = authorize_path(&api, &scope, &uri).await?;
     let settlement = Settlement::Commit { cost, is_failed: failed };
-    let operation = build_settlement(&scope, id, settlement.clone());
+    let entry = scope.build_entry("commit", entry, entry_binding)?;
+    let operation = build_settlement(&scope, id, settlement.clone(), entry);
     let outcome = api.proposer.execute(None, operation).await?.outcome;
     if is_unknown_limit(&outcome) {
         api.cluster.reads().barrier(deadline::current()).await?;
@@ -376,7 +392,7 @@ pub(crate) async fn confirm(
 ) -> HttpResult {
     reject_fields(body)?;
     let id = authorize_path(&api, &scope, &uri).await?;
-    let operation = build_settlement(&scope, id, Settlement::Confirm);
+    let operation = build_settlement(&scope, id, Settlement::Confirm, None);
     match api.proposer.execute(None, operation).await?.outcome {
         Outcome::Checked(denial) => {
             check::decision_response(api.standard_headers, &denial, ResponseForm::Full)
@@ -393,12 +409,12 @@ fn build_extension_response(api: &Api, reservation: api::Reservation) -> Respons
 /// `POST /settle/batch`: commits or releases several reservations, independently.
 pub(crate) async fn settle_batch(State(api): ApiState, request: BatchRequest) -> HttpResult {
     let (scope, Batch { items, keys, .. }) =
-        request.parse(|_, item, _| validate_settlement(item))?;
-    let ids: Vec<_> = items.iter().flatten().map(|(id, _)| *id).collect();
+        request.parse(|scope, item, _| validate_settlement(scope, item))?;
+    let ids: Vec<_> = items.iter().flatten().map(|(id, ..)| *id).collect();
     let hidden = find_hidden(&api, &scope, &ids).await?;
     let operations = items.iter().cloned().map(|item| match item? {
-        (id, _) if hidden.contains(&id) => Err(unknown_reservation()),
-        (id, settlement) => Ok(build_settlement(&scope, id, settlement)),
+        (id, ..) if hidden.contains(&id) => Err(unknown_reservation()),
+        (id, settlement, entry) => Ok(build_settlement(&scope, id, settlement, entry)),
     });
     let executed = batch::execute_batch(&api, keys, operations.collect()).await?;
     if executed.iter().flatten().any(|result| is_unknown_limit(&result.outcome)) {
@@ -407,7 +423,7 @@ pub(crate) async fn settle_batch(State(api): ApiState, request: BatchRequest) ->
         barrier.map_err(|_| Error::unknown_outcome())?;
     }
     let results = items.into_iter().zip(executed).map(|(item, result)| {
-        let settled = item.and_then(|(id, settlement)| {
+        let settled = item.and_then(|(id, settlement, _)| {
             let outcome = result?.outcome;
             if is_unknown_limit(&outcome) {
                 let (error, unknown_limits) =
@@ -422,19 +438,24 @@ pub(crate) async fn settle_batch(State(api): ApiState, request: BatchRequest) ->
     Ok(json_response(&api::Results { results: results.collect() }))
 }
 
-/// Validates an item of `/settle/batch`, and returns the reservation's id with the settlement.
-fn validate_settlement(item: api::Settlement) -> Result<([u8; 16], Settlement)> {
-    let api::Settlement { reservation, action, cost, failed } = item;
+/// Validates an item of `/settle/batch`, and returns the reservation's id with the settlement and its entry.
+fn validate_settlement(
+    scope: &ObjectScope,
+    item: api::Settlement,
+) -> Result<([u8; 16], Settlement, Option<Box<NewEntry>>)> {
+    let api::Settlement { reservation, action, cost, failed, entry, entry_binding } = item;
     let settlement = match action {
         SettlementAction::Commit => Settlement::Commit { cost, is_failed: failed },
-        SettlementAction::Release if cost.is_none() && !failed => Settlement::Release,
+        SettlementAction::Release if cost.is_none() && entry.is_none() && !failed => {
+            Settlement::Release
+        }
         SettlementAction::Release => {
-            let field = if failed { "failed" } else { "cost" };
+            let field = if failed { "failed" } else { cost.map_or("entry", |_| "cost") };
             let message = format!("{field}: not allowed with the action release");
             return Err(Error::invalid_field(message));
         }
     };
-    Ok((parse_id(&reservation)?, settlement))
+    Ok((parse_id(&reservation)?, settlement, scope.build_entry("commit", entry, entry_binding)?))
 }
 
 async fn settle(
@@ -444,15 +465,21 @@ async fn settle(
     settlement: Settlement,
 ) -> Result<api::Reservation> {
     let id = authorize_path(api, &scope, uri).await?;
-    let executed = api.proposer.execute(None, build_settlement(&scope, id, settlement)).await?;
+    let executed =
+        api.proposer.execute(None, build_settlement(&scope, id, settlement, None)).await?;
     to_settled(id, executed.outcome)
 }
 
-fn build_settlement(scope: &ObjectScope, id: [u8; 16], settlement: Settlement) -> Operation {
+fn build_settlement(
+    scope: &ObjectScope,
+    id: [u8; 16],
+    settlement: Settlement,
+    entry: Option<Box<NewEntry>>,
+) -> Operation {
     let namespace = scope.namespace.id();
     let author = scope.restrictions.token_name();
     let object = scope.object.as_ref().map(|object| object.id);
-    Operation::Settle(Settle { namespace, object, id, settlement, author })
+    Operation::Settle(Settle { namespace, object, id, settlement, author, entry })
 }
 
 fn to_settled(id: [u8; 16], outcome: Outcome) -> Result<api::Reservation> {

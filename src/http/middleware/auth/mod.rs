@@ -30,6 +30,7 @@ use axum::http::{HeaderMap, HeaderName, Request};
 use axum::response::Response;
 use tokio::time::sleep;
 
+use tallykeep_machine::audit::denials;
 use tallykeep_machine::cluster::token::{self, TokenTotals};
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{ObjectRef, Operation, Token, TokenId, TokenPurpose, parse_day, utc_day};
@@ -113,6 +114,23 @@ impl Restrictions {
     /// [`Code::NameNotAllowed`].
     pub(crate) fn check_name(&self, name: Option<&str>) -> Result<()> {
         self.0.as_ref().map_or(Ok(()), |bearer| check_name(&bearer.token, name))
+    }
+
+    /// Checks that the token may append to the daily logs of `binding`, as with `/log`.
+    ///
+    /// # Errors
+    /// [`Code::ScopeMissing`], [`Code::BindingNotAllowed`] or [`Code::NameNotAllowed`].
+    pub(crate) fn check_may_log(&self, binding: &str) -> Result<()> {
+        let Some(token) = self.0.as_ref().map(|bearer| &bearer.token) else { return Ok(()) };
+        if !token.scopes.intersects(Scopes::LOG) {
+            let message = format!("entry: the token {:?} does not have the scope log", token.name);
+            return Err(Error::new(Code::ScopeMissing, message));
+        }
+        if !token.bindings.is_empty() && token.bindings.iter().all(|name| name != binding) {
+            let message = format!("entry: the token {:?} is not for {binding}", token.name);
+            return Err(Error::new(Code::BindingNotAllowed, message));
+        }
+        check_name(token, None)
     }
 
     /// Returns the tenant that the token is bound to, if any.
@@ -456,6 +474,18 @@ impl Guard {
             return Err(Error::new(Code::TenantNotAllowed, message));
         }
         let Access::Scopes(mut scopes) = route.access else { return Ok(()) };
+        if target.binding_name().is_ok_and(|name| name == Some(denials::NAME))
+            && !(token.bindings.is_empty()
+                && token.name_prefixes.is_empty()
+                && token.tenant().is_none())
+        {
+            let message = format!(
+                "{} covers the whole cluster, but the token {:?} is limited to some bindings or names, or to a tenant",
+                denials::NAME,
+                token.name
+            );
+            return Err(Error::new(Code::ProtectedObject, message));
+        }
         if scopes.intersects(Scopes::READ)
             && route.class == Some(Class::AuditLogger)
             && target.binding_name().is_ok_and(|name| name == Some(usage_log::NAME))

@@ -7,6 +7,7 @@
 use serde_json::Value;
 
 use tallykeep_api_types::cluster::secret;
+use tallykeep_machine::audit::denials;
 use tallykeep_machine::limits::usage_log;
 use tallykeep_machine::{NamespaceId, ObjectRef, Outcome, ShardRef};
 use tallykeep_primitives::error::{Code, Error, Result};
@@ -52,10 +53,10 @@ impl AdminLog {
         self.shard.as_ref().is_some_and(|(own, _)| id(own) == id(object))
     }
 
-    /// Rejects clients' writes to the admin audit log and the usage logs, regardless of their tokens.
+    /// Rejects clients' writes to the admin audit log, the usage logs and the record of denials, regardless of their tokens.
     ///
     /// # Errors
-    /// [`Code::ProtectedObject`] if `object` is the admin audit log, or `namespace` is that of the usage logs.
+    /// [`Code::ProtectedObject`] if `object` is the admin audit log, or `namespace` is built in.
     pub(crate) fn check_writable(
         &self,
         namespace: Option<NamespaceId>,
@@ -64,6 +65,7 @@ impl AdminLog {
         let name = match object {
             Some(object) if self.matches(object) => ADMIN_LOG,
             _ if namespace == Some(usage_log::NAMESPACE) => usage_log::NAME,
+            _ if namespace == Some(denials::NAMESPACE) => denials::NAME,
             _ => return Ok(()),
         };
         Err(Error::new(Code::ProtectedObject, format!("only the nodes can write to {name}")))

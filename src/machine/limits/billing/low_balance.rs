@@ -22,7 +22,7 @@ pub(crate) fn notify_denial(
 ) -> io::Result<()> {
     let lacks_credits =
         |decision: &LimitDecision| decision.reason == Some(DenialReason::InsufficientCredits);
-    let Check { object, identifier, cost, limits: CheckLimits::Policy(type_) } = check else {
+    let Check { object, identifier, cost, limits: CheckLimits::Policy(type_), .. } = check else {
         return Ok(());
     };
     if *tx.version < SINCE_0_6 || !lacks_credits(&decision.limit_decision) {

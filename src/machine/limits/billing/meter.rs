@@ -21,6 +21,7 @@ use super::months::{Changes, MonthlyChanges};
 use crate::audit::entry::day_name;
 use crate::keys;
 use crate::limits::calendar;
+use crate::limits::itemization::Bill;
 use crate::table::{Table, View};
 
 /// The most closed periods that late usage reads to find its neighbour: more than 35 days of hourly windows.
@@ -407,6 +408,8 @@ pub(crate) struct LoadedMeter<'a> {
     pub(super) actions: &'a mut Vec<Action>,
     /// The ids of the finished grants that a refund has moved back into the meter.
     pub(super) reopened_grants: &'a mut Vec<String>,
+    /// The changes of the totals, if the operation has an entry.
+    pub(super) bill: Option<&'a mut Bill>,
     pub(super) account_key: &'a [u8],
     pub(super) view: &'a dyn View,
     pub(super) now_ms: u64,
@@ -610,7 +613,11 @@ impl LoadedMeter<'_> {
         author: Option<&str>,
     ) -> io::Result<&mut PeriodUsage> {
         let now_ms = self.now_ms;
-        let period = self.period_at(at_ms)?;
+        let index = self.open_period(at_ms)?;
+        if let Some(bill) = &mut self.bill {
+            bill.add(self.meter.name(), &self.meter.periods[index], total);
+        }
+        let period = &mut self.meter.periods[index];
         let day = calendar::local_day(period.time_zone.as_ref(), at_ms);
         period.sums.add(day, total);
         // A change to a period that has ended is attributed to its token.

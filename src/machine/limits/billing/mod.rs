@@ -33,6 +33,7 @@ use tallykeep_primitives::limit::Limit;
 use tallykeep_primitives::usage::{Action, Statement, UsageEntry};
 
 use self::meter::LoadedMeter;
+use super::itemization::Bill;
 use super::limiter::{self, CountMode, Rule};
 use super::reservation::ReservedCounts;
 use super::schedule::Task;
@@ -275,6 +276,8 @@ pub(super) struct LoadedAccount<'a> {
     pub(super) actions: Vec<Action>,
     /// The ids of the finished grants that a refund has moved back into their meters.
     reopened_grants: Vec<String>,
+    /// The changes of the totals, if the operation has an entry.
+    bill: Option<Box<Bill>>,
 }
 
 impl<'a> LoadedAccount<'a> {
@@ -308,6 +311,7 @@ impl<'a> LoadedAccount<'a> {
             was_stored,
             due_ms: account.due_ms(),
             periods: account.count_periods(),
+            bill: tx.bills.as_ref().map(|_| Bill::new(Some(&account.type_), identifier).into()),
             account,
             actions: Vec::new(),
             reopened_grants: Vec::new(),
@@ -432,6 +436,7 @@ impl<'a> LoadedAccount<'a> {
             meter,
             actions: &mut self.actions,
             reopened_grants: &mut self.reopened_grants,
+            bill: self.bill.as_deref_mut(),
             account_key: &self.key,
             view,
             now_ms: self.now_ms,
@@ -457,6 +462,9 @@ impl<'a> LoadedAccount<'a> {
 
     /// Closes the periods that have ended, appends to the usage log, and stores or removes the row.
     pub(super) fn write(mut self, tx: &mut Transaction) -> io::Result<()> {
+        if let (Some(bills), Some(bill)) = (&mut tx.bills, self.bill.take()) {
+            bills.push(*bill);
+        }
         for id in &self.reopened_grants {
             grant::delete_reopened(tx, &self.key, id)?;
         }

@@ -18,7 +18,7 @@ pub(crate) fn refund_check(
     decision: &Decision,
     author: Option<&str>,
 ) -> ApplyResult<u64> {
-    let Check { object, identifier, cost, limits: CheckLimits::Policy(type_) } = check else {
+    let Check { object, identifier, cost, limits: CheckLimits::Policy(type_), .. } = check else {
         return Ok(0);
     };
     // The policy may have changed, so only the decision shows which limits have billed the check.

@@ -417,7 +417,7 @@ pub(crate) fn reset(tx: &mut Transaction, reset: &Reset) -> ApplyResult<Outcome>
 /// expired. Without them, the name is reported as unmatched, and the refund is not rejected.
 pub(crate) fn refund(tx: &mut Transaction, refund: &Refund) -> ApplyResult<Outcome> {
     let now_ms = tx.now_ms();
-    let Refund { scope, object, identifier, amount } = refund;
+    let Refund { scope, object, identifier, amount, .. } = refund;
     let mut loaded = LoadedCell::read(tx, object, identifier)?;
     let counters = &mut loaded.cell.counters;
     // Expired counters are removed first, so that the outcome does not depend on when ticks run.

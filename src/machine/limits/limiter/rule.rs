@@ -172,7 +172,7 @@ impl<'a> Rule<'a> {
         check: &'a Check,
         now_ms: u64,
     ) -> ApplyResult<Rc<Self>> {
-        let Check { object, identifier, cost, limits } = check;
+        let Check { object, identifier, cost, limits, .. } = check;
         let rule = match limits {
             CheckLimits::OwnUnlessMetered(_, type_) | CheckLimits::Strict(_, Some(type_))
                 if policy::find_cached(tx, object.namespace, type_, PolicyRecord::is_metered)?

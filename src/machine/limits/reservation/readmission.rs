@@ -81,7 +81,13 @@ impl ReservedCounts {
             (None, None) => CheckLimits::Own(Limits::NONE),
         };
         let cost = self.claims.compute_held_cost();
-        Check { object: self.object.clone(), identifier: self.identifier.clone(), cost, limits }
+        Check {
+            object: self.object.clone(),
+            identifier: self.identifier.clone(),
+            cost,
+            limits,
+            entry: None,
+        }
     }
 
     /// Decides the reserved cost under the identifier's current terms, and replaces the claims. After a denial, the caller

@@ -15,6 +15,7 @@ use crate::cluster::version;
 use crate::command::{Settle, Settlement};
 use crate::error::ApplyResult;
 use crate::limits::billing::{self, MeteredClaim};
+use crate::limits::itemization::{self, Bill};
 use crate::limits::limiter::{self, Rule};
 use crate::limits::usage_log;
 use crate::outcome::{Outcome, Rejection, ReservationState};
@@ -23,7 +24,7 @@ use crate::{SINCE_0_4, SINCE_0_6, Transaction, keys};
 
 /// Commits, releases, extends or confirms a reservation. Repeating the request changes nothing.
 pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outcome> {
-    let Settle { namespace, object, id, settlement, author } = settle;
+    let Settle { namespace, object, id, settlement, author, entry } = settle;
     let mut record =
         find(&tx.rows, *namespace, *object, id)?.ok_or(Rejection::UnknownReservation)?;
     let steady_ms = tx.steady_ms();
@@ -59,9 +60,17 @@ pub(crate) fn settle(tx: &mut Transaction, settle: &Settle) -> ApplyResult<Outco
             }
             let actual_cost = open.compute_actual_cost(cost.as_ref(), *is_failed, *tx.version);
             let has_expired = record.state == ReservationState::Expired;
-            tx.run_atomically(steps, |tx| {
-                open.settle(tx, actual_cost.as_ref(), has_expired, author.as_deref())
+            let ((), mut bills) = itemization::collect_bills(tx, entry.is_some(), |tx| {
+                tx.run_atomically(steps, |tx| {
+                    open.settle(tx, actual_cost.as_ref(), has_expired, author.as_deref())
+                })
             })?;
+            if let (Some(_), [], [first, ..]) = (entry, &bills[..], &open.parts[..]) {
+                bills.push(Bill::new(first.find_type().as_deref(), &first.identifier));
+            }
+            for bill in &bills {
+                itemization::append(tx, entry.as_deref(), bill)?;
+            }
             let state = ReservationState::Committed { cost: cost.clone(), is_failed: *is_failed };
             close(tx, id, &mut record, state);
         }

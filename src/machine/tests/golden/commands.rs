@@ -314,7 +314,12 @@ impl Runner {
                 settings.quotas.clear();
                 if bytes.is_some() || objects.is_some() {
                     let exempt = exempt.map(|name| self.object(&name).id);
-                    let quota = Quota { object_max_bytes: bytes, objects_max: objects, exempt };
+                    let quota = Quota {
+                        object_max_bytes: bytes,
+                        objects_max: objects,
+                        exempt,
+                        retention_ms: None,
+                    };
                     settings.quotas.insert(namespace, quota);
                 }
                 Command::Configure { settings, revision: None }
@@ -479,7 +484,7 @@ impl Runner {
                 let reason = "a case".to_owned();
                 let hold =
                     from.zip(to).map(|(start_ms, end_ms)| LegalHold { start_ms, end_ms, reason });
-                Command::One(Operation::SetLegalHold(SetLegalHold { name, hold }))
+                Command::One(Operation::SetLegalHold(SetLegalHold { name, hold, namespace: None }))
             }
             MachineCommand::Archived { log, shard, from, size, generation } => {
                 let object = self.log_or_ledger(&log);
@@ -525,12 +530,19 @@ impl Runner {
         let (type_, cost) = text.split_once(':').unwrap_or((text, "1"));
         let object = self.object(type_);
         let limits = CheckLimits::Policy(type_.into());
-        Ok(Check { object, identifier: "u".into(), cost: cost.parse()?, limits })
+        Ok(Check { object, identifier: "u".into(), cost: cost.parse()?, limits, entry: None })
     }
 
     fn build_settle(&self, reservation: usize, settlement: Settlement) -> Settle {
         let id = self.reservations.get(reservation - 1).copied().unwrap_or_default();
-        Settle { namespace: self.namespace.id(), object: None, id, settlement, author: None }
+        Settle {
+            namespace: self.namespace.id(),
+            object: None,
+            id,
+            settlement,
+            author: None,
+            entry: None,
+        }
     }
 
     fn build_redact(&mut self, log: &str, texts: &[String]) -> Result<Redact> {

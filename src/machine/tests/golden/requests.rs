@@ -161,12 +161,19 @@ impl Runner {
                     true => CheckLimits::Strict(Limits::new(limits)?, policy),
                     false => select_limits(limits, policy)?,
                 };
-                Operation::Check(Check { object, identifier: identifier + suffix, cost, limits })
+                Operation::Check(Check {
+                    object,
+                    identifier: identifier + suffix,
+                    cost,
+                    limits,
+                    entry: None,
+                })
             }
             Request::Charge { identifier, limits, policy, cost, object, time, author } => {
                 let object = self.object(object.as_ref().unwrap_or(&identifier));
                 let limits = select_limits(limits, policy)?;
-                let check = Check { object, identifier: identifier + suffix, cost, limits };
+                let check =
+                    Check { object, identifier: identifier + suffix, cost, limits, entry: None };
                 Operation::Charge(Charge { check, at_ms: time, author })
             }
             Request::Atomic { identifier, limits, policy, cost, also } => {
@@ -207,7 +214,13 @@ impl Runner {
                     (None, None) => RefundScope::All(policy),
                 };
                 let amount = amount.zero_unnamed_limits();
-                Operation::Refund(Refund { scope, object, identifier: identifier + suffix, amount })
+                Operation::Refund(Refund {
+                    scope,
+                    object,
+                    identifier: identifier + suffix,
+                    amount,
+                    entry: None,
+                })
             }
             Request::Append { log, type_, action, user, ip, body, nameless, spread } => {
                 let log = if spread { log + suffix } else { log };
@@ -255,7 +268,7 @@ impl Runner {
                 None => (text, default_cost.clone()),
             };
             let object = self.object(&identifier);
-            checks.push(Check { object, identifier, cost, limits: limits.clone() });
+            checks.push(Check { object, identifier, cost, limits: limits.clone(), entry: None });
         }
         Ok(checks)
     }

@@ -43,6 +43,30 @@ fn billing_statements_equal_the_total_cost_of_allowed_requests() {
 }
 
 #[test]
+fn attached_entries_add_up_to_the_statements_and_corrections_of_each_period() {
+    run_cases(10_000, (start_ms(), scenario()), |(start_ms, (policy, steps))| {
+        let mut oracle = Oracle::new(start_ms, &policy)?;
+        oracle.server.attaches_entries = true;
+        // Envoy's calls and expiries have no entry.
+        let lacks_entry = |step: &Step| {
+            matches!(
+                step,
+                Step::Request(
+                    Kind::Envoy(_) | Kind::Reserve { on_expiry: OnExpiry::Charge, .. },
+                    _
+                )
+            )
+        };
+        steps
+            .into_iter()
+            .filter(|step| !lacks_entry(step))
+            .try_for_each(|step| oracle.step(step))?;
+        oracle.verify_usage_log()?;
+        Ok(oracle.server.operations)
+    });
+}
+
+#[test]
 fn denied_request_does_not_affect_the_billing_period_of_backdated_usage() {
     let steps = vec![
         Step::Request(Kind::Envoy(GatewayMode::StatedCost), "5"),
@@ -487,7 +511,7 @@ impl Oracle {
             false => RefundScope::All(Some(TYPE.into())),
         };
         let (object, identifier) = locate(0);
-        let refund = Refund { scope, object, identifier, amount: amount.clone() };
+        let refund = Refund { scope, object, identifier, amount: amount.clone(), entry: None };
         let limits = self.terms().limits;
         let accounts_before = self.accounts.clone();
         let mut returned = BTreeMap::new();
@@ -1112,6 +1136,22 @@ impl Oracle {
             }
         }
         prop_assert_eq!(&refunds, &self.refunds);
+        if self.server.attaches_entries {
+            let mut differences = BTreeMap::<_, i64>::new();
+            for ((limit, start_ms, _), (.., figures)) in &logged {
+                *differences.entry((limit.clone(), *start_ms)).or_default() +=
+                    figures.get("total").unwrap_or(&0);
+            }
+            for bill in self.server.list_bills() {
+                for (limit, amount) in bill["amounts"].as_object().unwrap() {
+                    let start_ms = bill["periods"][limit]["startTime"].as_u64().unwrap();
+                    *differences.entry((limit.clone(), start_ms)).or_default() -=
+                        amount.as_i64().unwrap();
+                }
+            }
+            differences.retain(|_, difference| *difference != 0);
+            prop_assert!(differences.is_empty(), "statements minus entries: {differences:?}");
+        }
         for grant in self.accounts.values().flat_map(|account| &account.grants) {
             let logged = expired.remove(&grant.id.to_string()).unwrap_or(0);
             prop_assert_eq!(logged, grant.expired, "the expiry entries of {:?}", grant);

@@ -192,7 +192,7 @@ struct Oracle {
 fn build_check(Request { identifier, config, cost }: &Request) -> Check {
     let (object, identifier) = locate(*identifier);
     let limits = config.clone().map_or(CheckLimits::Policy(TYPE.to_owned()), CheckLimits::Own);
-    Check { object, identifier, cost: cost.clone(), limits }
+    Check { object, identifier, cost: cost.clone(), limits, entry: None }
 }
 
 fn decisions(outcome: &Outcome) -> &[Decision] {
@@ -355,6 +355,7 @@ impl Oracle {
                     object,
                     identifier,
                     amount,
+                    entry: None,
                 }));
             }
             Step::Reset { identifier } => {

@@ -27,6 +27,7 @@ fn state_machine_makes_the_same_decisions_as_the_client_fallback_limiter() {
                 identifier,
                 cost: from_value(step["cost"].clone()).unwrap(),
                 limits: CheckLimits::Own(from_value(limits).unwrap()),
+                entry: None,
             };
             let limit_decision = decisions(&server.send(Operation::Check(check)))[0].limit_decision;
             let wait_s = || (limit_decision.retry_ms - now_ms).div_ceil(1000).max(1);

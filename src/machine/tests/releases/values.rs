@@ -86,6 +86,8 @@ fn encode_rows() -> Vec<(&'static str, BTreeSet<String>)> {
         encode_all(limits::caps::CapsRecord::FORMAT),
         encode_all(limits::billing::GrantHistory::FORMAT),
         encode_all(limits::billing::MonthsRecord::FORMAT),
+        encode_all(records::HOLD_NAMESPACES),
+        encode_all(records::SWEEP_CURSORS),
     ];
     let formats = fs::read_to_string("records.rs").unwrap().matches("Format::new").count();
     assert_eq!(rows.len(), formats, "append each new format of records.rs to this list");

@@ -154,6 +154,7 @@ pub(crate) async fn commit(State(api): ApiState, scope: ObjectScope, call: Call)
                 id: id.into_bytes(),
                 settlement: Settlement::Commit { cost, is_failed: false },
                 author: scope.restrictions.token_name(),
+                entry: None,
             };
             match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
                 Outcome::Settled(_) => return Ok(CommitResponse { reservation_released: true }),

@@ -61,7 +61,13 @@ impl Rules {
             let (cost, refund) = if descriptor.is_negative_hits { (0, cost) } else { (cost, 0) };
             let rule = |type_: &str, identifier: String, source, applied: &limiter::Rule| {
                 let object = scope.limiter(Some(type_), &identifier);
-                let check = Check { object, identifier, cost: Cost::new(cost), limits: source };
+                let check = Check {
+                    object,
+                    identifier,
+                    cost: Cost::new(cost),
+                    limits: source,
+                    entry: None,
+                };
                 let limits = applied.enforced_limits().cloned().collect();
                 Rule { check, refund, limits, is_metered: applied.is_metered() }
             };
@@ -120,6 +126,7 @@ impl Rules {
             object: check.object.clone(),
             identifier: check.identifier.clone(),
             amount: Cost::new(*refund),
+            entry: None,
         });
         refunds.map(Operation::Refund).collect()
     }
@@ -182,6 +189,7 @@ fn find_address_block(
             identifier: network.into(),
             cost: Cost::new(0),
             limits: CheckLimits::Policy(found.type_.to_owned()),
+            entry: None,
         };
         Rule { check, refund: 0, limits: Vec::new(), is_metered: false }
     }))
