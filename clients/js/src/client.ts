@@ -1,11 +1,13 @@
 /** The client: rate limits, credits and the audit log of one cluster (docs/reference/client-behaviour.md). */
 
+import { type AuditCounts, type CountQuery, countEntries } from "./audit/count.js";
 import { serializeEntry } from "./audit/entry.js";
 import { type AuditEntry, type AuditLog, type AuditResult, getLog, validateEntry } from "./audit/log.js";
 import type { AuditExport, AuditPage, AuditQuery, ExportQuery, FeedPage, FeedQuery } from "./audit/reader.js";
 import { exportEntries, readPage } from "./audit/reader.js";
 import type { WaitUntil } from "./env.js";
 import { expectField, parseReply } from "./error.js";
+import { buildEntryFields, type EntryOption } from "./limits/attached-entry.js";
 import { ACCOUNT_FIELDS, GRANT_QUERY_FIELDS, USAGE_QUERY_FIELDS } from "./limits/billing.js";
 import { parseAccount, parseGrant, parseQuery, parseTermsChange } from "./limits/billing.js";
 import type { Check, Cost, Limits, RateLimitResult } from "./limits/check.js";
@@ -88,18 +90,19 @@ export interface TimeOption {
 }
 
 type CorrectionOptions = TimeOption & KeyOption;
-type CheckList = { checks: readonly RateLimitCheck[] };
+type CheckList<Item = RateLimitCheck> = { checks: readonly Item[] };
 
 /** Maximum number of checks in an atomic batch. */
 const CHECKS_MAX = 16;
 const CHECK_FIELDS = ["identifier", "type", "limits", "cost"];
+const BILLED_FIELDS = [...CHECK_FIELDS, "entry"];
 const KEY_FIELDS = ["idempotencyKey"] as const;
 const DECISION_FIELDS = ["waitMs", "signal", ...KEY_FIELDS, "ctx"] as const;
 const RESERVE_FIELDS = [...DECISION_FIELDS, "ttlMs", "onExpiry"] as const;
 const CORRECTION_FIELDS = ["time", ...KEY_FIELDS] as const;
-const SINGLE_DECISION_FIELDS = [...CHECK_FIELDS, ...DECISION_FIELDS];
+const SINGLE_DECISION_FIELDS = [...BILLED_FIELDS, ...DECISION_FIELDS];
 const SINGLE_RESERVE_FIELDS = [...CHECK_FIELDS, ...RESERVE_FIELDS];
-const CHARGE_FIELDS = [...CHECK_FIELDS, ...CORRECTION_FIELDS];
+const CHARGE_FIELDS = [...BILLED_FIELDS, ...CORRECTION_FIELDS];
 
 /** The key of a client's limiter. It is registered, because an adapter may come from the package's other build. */
 const LIMITER = Symbol.for("tallykeep-client.limiter");
@@ -128,6 +131,7 @@ export function getLimiter(client: Client): Limiter {
  */
 export class Client {
   readonly #limiter: Limiter;
+  readonly #logBinding: string | undefined;
   readonly #logRoute: BindingRoute;
   readonly #log: AuditLog;
   readonly #entries: Batcher;
@@ -142,6 +146,7 @@ export class Client {
     const cluster = new Cluster(parseOptions(options));
     const { limiterBinding, logBinding, scriptName } = cluster.settings;
     this.#limiter = getRouteLimiter(cluster.getRoute(limiterBinding, scriptName));
+    this.#logBinding = logBinding;
     this.#logRoute = cluster.getRoute(logBinding, scriptName);
     this.#log = getLog(this.#logRoute);
     this.#entries = new Batcher(this.#logRoute, "entries");
@@ -152,10 +157,10 @@ export class Client {
    * Counts a request if it is within its limits. If the fallback decides, the result has `counted: false`, and metered
    * usage is reported to the cluster later. A Worker must pass `ctx` for that.
    */
-  check(request: RateLimitCheck & DecisionOptions, options?: DecisionOptions): Promise<RateLimitResult> {
+  check(request: RateLimitCheck & EntryOption & DecisionOptions, options?: DecisionOptions): Promise<RateLimitResult> {
     try {
       rejectExtraOptions(arguments, 2);
-      const check = parseCheck(request, SINGLE_DECISION_FIELDS);
+      const check = parseCheck(request, SINGLE_DECISION_FIELDS, this.#logBinding);
       if (check.config !== undefined) check.strict = true;
       return this.#decide(check, mergeOptions(request, options, DECISION_FIELDS));
     } catch (error) {
@@ -165,9 +170,12 @@ export class Client {
   }
 
   /** Counts 1 to 16 checks atomically, such as those of a user and a company: all of them, or none if any is denied. */
-  async checkAll(request: CheckList & DecisionOptions, options?: DecisionOptions): Promise<RateLimitResult> {
+  async checkAll(
+    request: CheckList<RateLimitCheck & EntryOption> & DecisionOptions,
+    options?: DecisionOptions,
+  ): Promise<RateLimitResult> {
     rejectExtraOptions(arguments, 2);
-    const checks = parseChecks(request, DECISION_FIELDS);
+    const checks = parseChecks(request, DECISION_FIELDS, BILLED_FIELDS, this.#logBinding);
     return this.#decide({ checks, atomic: true }, mergeOptions(request, options, DECISION_FIELDS));
   }
 
@@ -181,7 +189,7 @@ export class Client {
   /** Like {@link checkAll}, but the checks share one reservation. */
   async reserveAll(request: CheckList & ReserveOptions, options?: ReserveOptions): Promise<ReservationResult> {
     rejectExtraOptions(arguments, 2);
-    const checks = parseChecks(request, RESERVE_FIELDS);
+    const checks = parseChecks(request, RESERVE_FIELDS, CHECK_FIELDS);
     return await this.#reserve({ checks }, checks, mergeOptions(request, options, RESERVE_FIELDS));
   }
 
@@ -197,11 +205,14 @@ export class Client {
    * Counts the whole `cost`, even beyond the limit, so `allowed` is always true. Use it for a cost that is known only
    * afterwards. A cost that is negative or not a number is an invalid argument.
    */
-  async charge(request: RateLimitCheck & CorrectionOptions, options?: CorrectionOptions): Promise<RateLimitResult> {
+  async charge(
+    request: RateLimitCheck & EntryOption & CorrectionOptions,
+    options?: CorrectionOptions,
+  ): Promise<RateLimitResult> {
     rejectExtraOptions(arguments, 2);
     rejectUnknownOptions(request, CHARGE_FIELDS);
     // A charge is never denied, so an invalid cost is an error.
-    const check = parseCheck({ ...request, cost: undefined }, CHARGE_FIELDS);
+    const check = parseCheck({ ...request, cost: undefined }, CHARGE_FIELDS, this.#logBinding);
     const { time, idempotencyKey } = parseCorrectionOptions(request, options);
     // The cluster would ignore the time, like any unknown field of a request with its own limits.
     if (time !== undefined && check.config) throw new TypeError("a charge with a time must not have limits");
@@ -215,13 +226,14 @@ export class Client {
    * fails with `scope_missing`, unless the token has the scope `billing`.
    */
   async refund(
-    request: Subject & { amount: Cost } & CorrectionOptions,
+    request: Subject & { amount: Cost } & EntryOption & CorrectionOptions,
     options?: CorrectionOptions,
   ): Promise<RefundResult> {
     rejectExtraOptions(arguments, 2);
-    rejectUnknownOptions(request, ["identifier", "type", "amount", ...CORRECTION_FIELDS]);
+    rejectUnknownOptions(request, ["identifier", "type", "amount", "entry", ...CORRECTION_FIELDS]);
     const { time, idempotencyKey } = parseCorrectionOptions(request, options);
-    const body = { ...parseAccount(request), amount: validateCost("amount", request.amount), time };
+    const entry = buildEntryFields(request.entry, this.#logBinding);
+    const body = { ...parseAccount(request), amount: validateCost("amount", request.amount), time, ...entry };
     return expectField("refund", await this.#limiter.route.post("/refund", body, idempotencyKey), "refunded");
   }
 
@@ -321,6 +333,16 @@ export class Client {
   }
 
   /**
+   * Counts all matching entries, and adds up the whole numbers at the path `sum`.
+   * @throws {TypeError} if an option is invalid.
+   * @throws {TallykeepError} during an outage, or if the cluster rejects the request.
+   */
+  async count(query: CountQuery = {}): Promise<AuditCounts> {
+    rejectExtraOptions(arguments, 1);
+    return countEntries(this.#logRoute, query);
+  }
+
+  /**
    * Returns the next entries that match the query, in commit order. The error's code is `cursor_expired` or
    * `foreign_cursor` if the feed cannot continue at the cursor.
    */
@@ -400,20 +422,26 @@ export class Client {
 }
 
 /** @param known The fields that the argument may have. A misspelled `limits` or `cost` would change the count. */
-function parseCheck(check: RateLimitCheck, known: readonly string[]): Check {
+function parseCheck(check: RateLimitCheck & EntryOption, known: readonly string[], logBinding?: string): Check {
   rejectUnknownOptions(check, known);
   const { identifier, type, limits, cost } = check;
   if (type === undefined && limits === undefined) throw new TypeError("a check needs a type, or limits");
-  return buildCheck(identifier, type, limits, cost);
+  const built = buildCheck(identifier, type, limits, cost);
+  return check.entry === undefined ? built : { ...built, ...buildEntryFields(check.entry, logBinding) };
 }
 
-function parseChecks(options: CheckList, fields: readonly string[]): Check[] {
+function parseChecks(
+  options: CheckList,
+  fields: readonly string[],
+  checkFields: readonly string[],
+  logBinding?: string,
+): Check[] {
   rejectUnknownOptions(options, ["checks", ...fields]);
   const { checks } = options;
   if (!Array.isArray(checks) || checks.length === 0 || checks.length > CHECKS_MAX) {
     throw new TypeError(`checks must be an array of 1 to ${CHECKS_MAX} checks`);
   }
-  return checks.map((check) => parseCheck(check, CHECK_FIELDS));
+  return checks.map((check) => parseCheck(check, checkFields, logBinding));
 }
 
 function parseCorrectionOptions(request: CorrectionOptions, options: CorrectionOptions | undefined) {

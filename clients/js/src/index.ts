@@ -14,6 +14,8 @@ export type * from "./limits/usage.js";
 export { rateLimitHeaders, type RateLimitHeadersOptions, type StandardHeaders } from "./limits/headers.js";
 export { networkOf } from "./limits/network.js";
 export * from "./limits/binding.js";
+export type { AuditCounts, CountQuery, GroupCount } from "./audit/count.js";
+export type { EntryOption } from "./limits/attached-entry.js";
 export type { AuditEntry, AuditResult } from "./audit/log.js";
 export type { AuditExport, AuditGap } from "./audit/reader.js";
 export type { AuditFilter, AuditPage, AuditQuery, ExportQuery, LoggedEntry } from "./audit/reader.js";

@@ -157,7 +157,7 @@ test("no call ignores an object of options", async (t) => {
       ...Object.fromEntries(Object.entries(KEYED).map(([name, first]) => [name, [first]])),
       ...{ reservation: ["r"], logInBackground: [ENTRY], setToken: ["t"], flush: [], close: [] },
       ...{ grant: [grant], revokeGrant: [grant], getTerms: [ACCOUNT] },
-      ...{ queryUsage: [{}], listGrants: [{}], query: [{}], readFeed: [{}], export: [{}] },
+      ...{ queryUsage: [{}], listGrants: [{}], query: [{}], count: [{}], readFeed: [{}], export: [{}] },
     }),
     ...bindMethods(reservation, { record: [1], run: [() => {}], commit: [1], release: [], extend: [1] }),
     [construct(Client), VALID],

@@ -41,7 +41,7 @@ def make_response(value: object, status: int = 200) -> Response:
 
 def make_check(*arguments: Any, **options: Any) -> ValidCheck:
     """Builds and validates a check."""
-    return validate_checks([Check(*arguments, **options)])[0]
+    return validate_checks([Check(*arguments, **options)], None)[0]
 
 
 def encode_check(*arguments: Any) -> Any:
@@ -127,7 +127,7 @@ def test_charge_is_sent_as_a_batch_and_its_response_is_parsed_into_a_decision() 
 
 
 def test_refund_request_contains_identifier_type_amount_and_time() -> None:
-    refund = _api.refund("i", "login", {"tokens": 300}, 7, None)
+    refund = _api.refund("i", "login", {"tokens": 300}, 7, b"", None)
     assert (refund.path, json.loads(refund.body)) == (
         "/refund",
         {"identifier": "i", "type": "login", "amount": {"tokens": 300}, "time": 7},
@@ -135,11 +135,11 @@ def test_refund_request_contains_identifier_type_amount_and_time() -> None:
     assert refund.read(make_response({"refunded": 2})) == {"refunded": 2}
     with pytest.raises(ProtocolError, match="has no refunded"):
         refund.read(make_response({}))
-    without_type = _api.refund(0, None, 1, None, None).body
+    without_type = _api.refund(0, None, 1, None, b"", None).body
     assert json.loads(without_type) == {"identifier": "0", "amount": 1}
     for amount, error in ((-1, ValueError), ({"a": 0.5}, TypeError), (None, TypeError)):
         with pytest.raises(error, match="amount must be an integer"):
-            _api.refund("i", None, amount, None, None)  # type: ignore[arg-type]
+            _api.refund("i", None, amount, None, b"", None)  # type: ignore[arg-type]
 
 
 def test_valid_idempotency_key_is_sent_in_quotes_and_an_invalid_one_raises_value_error() -> None:
@@ -359,9 +359,9 @@ untyped: Any = _api
 @pytest.mark.parametrize(
     ("call", "error", "message"),
     [
-        (lambda: validate_checks([]), ValueError, "checks must have 1 to 16 checks"),
-        (lambda: validate_checks([Check("i", "t")] * 17), ValueError, "checks must have 1"),
-        (lambda: validate_checks([untyped]), TypeError, "checks must be a list of Check"),
+        (lambda: validate_checks([], None), ValueError, "checks must have 1 to 16 checks"),
+        (lambda: validate_checks([Check("i", "t")] * 17, None), ValueError, "checks must have 1"),
+        (lambda: validate_checks([untyped], None), TypeError, "checks must be a list of Check"),
         (lambda: _api.reserve(make_check("i", "t"), 0, "release"), ValueError, "ttl_ms must be"),
         (
             lambda: untyped.reserve(make_check("i", "t"), 1, "keep"),

@@ -5,7 +5,9 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::audit::entry::NewEntry;
 use crate::error::{Result, require};
+use crate::limits::attached_entry::AttachedEntry;
 use crate::limits::limiter::check_name;
 use crate::outside::{self, NAME_BYTES_MAX};
 use crate::transport::request::{Hedge, Request, json};
@@ -68,11 +70,24 @@ impl Api {
     }
 
     /// Builds a request about one identifier. `body` is a JSON object.
-    pub(crate) fn post(&self, path: &[&str], identifier: &str, mut body: Value) -> Result<Request> {
+    pub(crate) fn post(&self, path: &[&str], identifier: &str, body: Value) -> Result<Request> {
+        self.post_with_entry(path, identifier, body, None)
+    }
+
+    pub(crate) fn post_with_entry(
+        &self,
+        path: &[&str],
+        identifier: &str,
+        mut body: Value,
+        entry: Option<&NewEntry>,
+    ) -> Result<Request> {
         check_type(body["type"].as_str())?;
         body["identifier"] = customer(identifier)?.into();
+        Ok(self.limiter_request(path, self.attach(entry).add_to(&body).into_bytes()))
+    }
 
-        Ok(self.limiter_request(path, json(&body)))
+    pub(crate) fn attach(&self, entry: Option<&NewEntry>) -> AttachedEntry {
+        AttachedEntry::new(entry, self.log_binding.as_deref())
     }
 
     /// Builds a request for usage, grants or terms.

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::api::omit_nulls;
 use crate::api::{self, Kind};
+use crate::audit::count::{CountQuery, Counts};
 use crate::audit::entry::{FeedPage, NewEntry, Page};
 use crate::audit::export::{Export, Format};
 use crate::audit::filter::{Filter, Query};
@@ -284,7 +285,9 @@ impl Client {
                     self.calls.spawn_delivery(&Handle::current(), denials.wait());
                 }
                 let billed = if decision.allowed { group.checks } else { &[] };
-                let bills = billed.iter().filter_map(|check| local.find_bill(check));
+                let bills = billed
+                    .iter()
+                    .filter_map(|check| local.find_bill(check, self.calls.api.attach(check.entry)));
                 let Some(key) = key else {
                     let usage = bills.map(|(usage, _)| usage).collect();
                     report(&self.calls, &Handle::current(), usage, bill_after);
@@ -307,7 +310,7 @@ impl Client {
         }
         let kind = if group.expiry.is_some() { Kind::Reservations } else { Kind::Checks };
         let Outcome { response, policies, reservation } =
-            self.send_item(kind, lane, group.to_json()).await?;
+            self.send_item(kind, lane, group.to_json(&self.calls.api)).await?;
         group.checks.iter().for_each(|check| local.cache_policies(check, &policies));
         let decision = response.decision()?;
         local.record_blocks(group, &decision);
@@ -337,10 +340,8 @@ impl Client {
         check.cost.validate("cost")?;
         let mut charge = json!(check);
         charge["time"] = time_ms.into();
-        self.send_item(Kind::Charges, Lane::Ordinary, json(&omit_nulls(charge)))
-            .await?
-            .response
-            .decision()
+        let item = self.calls.api.attach(check.entry).add_to(&omit_nulls(charge));
+        self.send_item(Kind::Charges, Lane::Ordinary, item.into_bytes()).await?.response.decision()
     }
 
     /// Waits until everything that the client sends in the background is delivered: commits, releases, cancellations,
@@ -468,11 +469,28 @@ impl Client {
         amount: impl Into<Cost>,
         time_ms: Option<u64>,
     ) -> Result<Refund> {
+        self.refund_with_entry(identifier, type_, amount, time_ms, None).await
+    }
+
+    /// Like [`Client::refund`], and stores `entry` with the negative amounts, as [`Check::entry`] describes.
+    ///
+    /// # Errors
+    /// As [`Client::refund`].
+    pub async fn refund_with_entry(
+        &self,
+        identifier: &str,
+        type_: impl Into<Option<&str>>,
+        amount: impl Into<Cost>,
+        time_ms: Option<u64>,
+        entry: impl Into<Option<&NewEntry>>,
+    ) -> Result<Refund> {
         let type_ = type_.into();
         let amount = amount.into();
         amount.validate("amount")?;
         let body = omit_nulls(json!({"type": type_, "amount": amount, "time": time_ms}));
-        self.call(&self.calls.api.post(&["refund"], identifier, body)?).await?.json()
+        let request =
+            self.calls.api.post_with_entry(&["refund"], identifier, body, entry.into())?;
+        self.call(&request).await?.json()
     }
 
     /// Resets a limiter's unmetered counts, or only that of the limit with the name `limit`. Returns whether the
@@ -528,6 +546,21 @@ impl Client {
     /// Any [`crate::ErrorKind`]. A filter out of bounds is a [`crate::ErrorKind::Request`].
     pub async fn query(&self, query: &Query) -> Result<Page> {
         self.call(&self.calls.api.log_request(Request::query(query))).await?.json()
+    }
+
+    /// Counts all entries that match a filter, and adds up their numbers.
+    ///
+    /// # Errors
+    /// As [`Client::query`].
+    pub async fn count(&self, query: &CountQuery) -> Result<Counts> {
+        let (mut pages, mut cursor) = (Vec::new(), None);
+        while pages.is_empty() || cursor.is_some() {
+            let request = self.calls.api.log_request(query.to_request(cursor.as_deref()));
+            let mut page: Counts = self.call(&request).await?.json()?;
+            cursor = page.cursor.take();
+            pages.push(page);
+        }
+        Ok(Counts::add_pages(pages))
     }
 
     /// Returns the entries after `cursor` that match a filter, in commit order: the filter's `order` is ignored. Without

@@ -19,6 +19,7 @@ mod transport;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use audit::count::{CountQuery, Counts, GroupCount};
 pub use audit::entry::{Entry, FeedItem, FeedPage, NewEntry, Page};
 pub use audit::export::{Export, Format};
 pub use audit::filter::{Exclusions, Filter, Order, Query};

@@ -37,9 +37,9 @@ interface Alteration {
  * Serializes an entry. Values that JSON cannot represent become strings, and the largest values of an oversized entry
  * are truncated.
  */
-export function serializeEntry(entry: object): string {
+export function serializeEntry(entry: object, bytesMax: number = ENTRY_BYTES_MAX): string {
   const json = stringify(spellIds(entry as Fields));
-  return isLongerThan(json, ENTRY_BYTES_MAX) ? truncateEntry(JSON.parse(json) as Fields) : json;
+  return isLongerThan(json, bytesMax) ? truncateEntry(JSON.parse(json) as Fields, bytesMax) : json;
 }
 
 /**
@@ -107,7 +107,7 @@ function toSerializable(value: unknown, ancestors: readonly object[]): unknown {
 }
 
 /** Truncates values, largest first, until the entry fits. If that is not enough, truncates `details` as a whole. */
-function truncateEntry(entry: Fields): string {
+function truncateEntry(entry: Fields, bytesMax: number): string {
   const { details } = entry;
   const isObject = typeof details === "object" && details !== null && !Array.isArray(details);
   const short: Fields = { ...entry, ...(isObject ? { details: { ...details } } : {}) };
@@ -116,7 +116,7 @@ function truncateEntry(entry: Fields): string {
     ...listFields(short, "/", ["details", "altered"]),
   ].sort((a, b) => b.size - a.size);
   const altered: Alteration[] = [];
-  let excess = jsonBytes(entry) - ENTRY_BYTES_MAX;
+  let excess = jsonBytes(entry) - bytesMax;
   for (const value of values) {
     // Truncation adds an item to `altered`, so it saves no space on a short value.
     if (excess <= 0 || value.size < TRUNCATE_BYTES_MIN) break;

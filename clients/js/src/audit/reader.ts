@@ -16,6 +16,7 @@ const FILTERS = ["startTime", "endTime", ...TEXT_FILTERS, "ignoreCase", "details
 /** The fields of each kind of request that do not select entries. */
 const OPTIONS = {
   query: ["order", "limit", "cursor"],
+  count: ["by", "intervalMs", "sum"],
   feed: ["start", "limit", "cursor", "waitMs"],
   export: ["order", "format", "archive", "csvEscape", "csvBom"],
 };
@@ -81,6 +82,8 @@ export interface AuditGap {
   expiredUntil?: number;
   /** Entries up to this time may exist only in the cluster's archive. */
   archivedUntil?: number;
+  /** In `tallykeep.denials`: the number of denials in this time range that the record has left out. */
+  denialsLeftOut?: number;
 }
 
 /** The bytes of an export. */
@@ -134,7 +137,7 @@ export interface ExportQuery extends AuditFilter {
  * Converts a query to the request's fields.
  * @throws {TypeError} for an unknown filter or one without a value, which would otherwise match every entry.
  */
-function parseQuery(query: object, kind: keyof typeof OPTIONS): Record<string, unknown> {
+export function parseQuery(query: object, kind: keyof typeof OPTIONS): Record<string, unknown> {
   rejectUnknownOptions(query, [...FILTERS, ...OPTIONS[kind]]);
   rejectAbsentValues(query, OPTIONS[kind]);
   const parsed = parseFilter(query, "");

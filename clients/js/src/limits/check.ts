@@ -1,5 +1,6 @@
 /** The types of rate limit checks and their results, and their validation. */
 
+import type { EntryFields } from "./attached-entry.js";
 import { replyError, type Reply } from "../error.js";
 import { FailureLog } from "../util/failure-log.js";
 import { normalizeName } from "../util/name.js";
@@ -140,7 +141,7 @@ export interface LimitResult extends Omit<CheckResult, "limits"> {
 export type Limit = Omit<LimitFields, "window" | "anchorTime"> & { anchorTime?: number | undefined; metered?: boolean };
 
 /** A validated check, in the format that the cluster accepts. */
-export interface Check {
+export interface Check extends EntryFields {
   readonly type: string | undefined;
   readonly identifier: string;
   /** The limits to apply. If undefined, the policy of the type applies. */

@@ -157,11 +157,15 @@ export class Fallback {
     this.warnings.recordCheck(!result.allowed ? "exhausted" : isCounted ? "counted" : "uncounted", error);
     if (!result.allowed) return { result: toOutageDenial(result, nowMs) };
     if (ttlMs === undefined) report(checks);
-    const settle: LocalHold["settle"] = (cost, atMs, hasFailed) => {
+    const settle: LocalHold["settle"] = (cost, atMs, hasFailed, entry) => {
       const billed = addUnreservedNames(cost, checks, defined);
       const omission = validateCommit(cost, billed, defined);
       hold.settle(cost, atMs, hasFailed);
-      report(billed, cost, hasFailed);
+      report(
+        billed.map((check) => ({ ...check, ...entry })),
+        cost,
+        hasFailed,
+      );
       return omission;
     };
     return { result, hold: { ...hold, settle } };

@@ -3,6 +3,7 @@
  * milliseconds.
  */
 
+import type { EntryFields } from "./attached-entry.js";
 import { type Check, type Cost, costForLimit, type Limit, type LimitResult, windowKey } from "./check.js";
 
 /** Maximum number of counters in each of the two tables: per-identifier and shared. */
@@ -21,7 +22,7 @@ export interface LocalHold {
    * failed, those that a reserved cost names default to 0.
    * @returns An error that names the part of `cost` that is not billed, if there is one.
    */
-  settle(cost: Cost | undefined, nowMs: number, hasFailed?: boolean): Error | undefined;
+  settle(cost: Cost | undefined, nowMs: number, hasFailed?: boolean, entry?: EntryFields): Error | undefined;
   /** Keeps the slots of `concurrency` limits for another ttl, unless they have expired. Returns that ttl. */
   renew(nowMs: number): number;
 }

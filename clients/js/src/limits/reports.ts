@@ -1,5 +1,6 @@
 /** Reports what the fallback has allowed as late charges, so that it is billed (docs/reference/client-behaviour.md). */
 
+import type { EntryFields } from "./attached-entry.js";
 import type { WaitUntil } from "../env.js";
 import { batchItem, isUndecided, parseReply, replyError } from "../error.js";
 import type { BindingRoute } from "../transport/cluster.js";
@@ -14,8 +15,10 @@ import type { UndoOutcome } from "./unacknowledged.js";
 const SUMS_MAX = 100_000;
 /** A charge has less than 4 KiB of JSON, so that a batch stays within 1 MiB. */
 const BATCH_CHARGES_MAX = 250;
+/** A batch with this many entries still fits into a request. */
+const BATCH_ENTRIES_MAX = 100;
 
-export type Charge = { type: string | undefined; identifier: string; cost: Cost; time: number };
+export type Charge = { type: string | undefined; identifier: string; cost: Cost; time: number } & EntryFields;
 
 const failures = new FailureLog("a charge was not reported", "charges were not reported");
 
@@ -23,7 +26,7 @@ const failures = new FailureLog("a charge was not reported", "charges were not r
 export class UsageReports {
   /** Contains this object as its only item while there are sums, because they are abandoned together. */
   readonly outbox: Outbox<UsageReports>;
-  readonly #sums = new Map<string, Charge>();
+  readonly #sums = new Map<string | Charge, Charge>();
   /** The sums that are being sent. They no longer grow, because a retry must have the same body. */
   readonly #batch: Charge[] = [];
   readonly #pending = new PendingCharges();
@@ -46,7 +49,8 @@ export class UsageReports {
   /** @param doubt Whether the cluster may have billed the call itself, or the undoing of the call, which decides that. */
   add(check: Check, cost: Cost, timeMs: number, ctx: WaitUntil | undefined, doubt?: boolean | UndoOutcome): void {
     if (listAmounts(cost).every((amount) => amount === 0)) return;
-    const charge = { type: check.type, identifier: check.identifier, cost, time: timeMs };
+    const { type, identifier, entry, entryBinding } = check;
+    const charge = { type, identifier, cost, time: timeMs, entry, entryBinding };
     if (doubt === true) return abandon([charge], undefined, true);
     if (doubt) {
       if (!IS_WORKERS) this.#pending.add(charge, cost);
@@ -65,9 +69,9 @@ export class UsageReports {
 
   #sum(charge: Charge): void {
     // Periods begin at whole seconds.
-    const key = [charge.type, charge.identifier, Math.floor(charge.time / 1000), ...Object.keys(charge.cost)].join(
-      "\0",
-    );
+    const parts = [charge.type, charge.identifier, Math.floor(charge.time / 1000), ...Object.keys(charge.cost)];
+    // A charge with an entry is never added to another.
+    const key = charge.entry === undefined ? parts.join("\0") : charge;
     const earlier = this.#sums.get(key);
     const cost = mapCost(charge.cost, (amount, name) => amount + costForLimit({ name }, earlier?.cost, 0));
     const isFull = earlier === undefined && this.#sums.size + this.#batch.length >= SUMS_MAX;
@@ -88,7 +92,7 @@ export class UsageReports {
       const endMs = this.#createdMs + RESEND_MS;
       try {
         // A batch that is sent to unresponsive nodes has only five minutes left, so a probe must succeed first.
-        const probe = { ...this.#batch[0], time: undefined, ...PROBE };
+        const probe = { ...this.#batch[0], time: undefined, entry: undefined, ...PROBE };
         if (!this.#request.mayBeApplied) await this.route.post("/check", probe);
         // A flush may have abandoned the batch meanwhile.
         if (this.#batch.length === 0) continue;
@@ -115,7 +119,7 @@ export class UsageReports {
 
   #buildRequest(): WireRequest {
     for (const [key, charge] of this.#sums) {
-      if (this.#batch.length === BATCH_CHARGES_MAX) break;
+      if (this.#batch.length >= (charge.entry ? BATCH_ENTRIES_MAX : BATCH_CHARGES_MAX)) break;
       this.#batch.push(charge);
       this.#sums.delete(key);
     }

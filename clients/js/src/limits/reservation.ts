@@ -1,10 +1,11 @@
 /** Reservations, for requests whose real cost is known only when they end. */
 
+import { buildEntryFields, type EntryFields, type EntryOption } from "./attached-entry.js";
 import { type Check, type Cost, type RateLimitResult, validateCost } from "./check.js";
 import type { WaitUntil } from "../env.js";
 import { TallykeepError } from "../error.js";
 import { IS_WORKERS } from "../util/platform.js";
-import { rejectExtraOptions, validateInteger } from "../util/validate.js";
+import { rejectExtraOptions, rejectUnknownOptions, validateInteger } from "../util/validate.js";
 import { confirm, extend, renewOrReadmit } from "./confirmation.js";
 import type { Limiter } from "./limiter.js";
 import type { LocalHold } from "./local-counts.js";
@@ -47,6 +48,7 @@ export class Reservation {
   /** Set only while `run` renews the reservation. */
   #renewal: Renewal | undefined;
   #recorded: Cost | undefined;
+  #entry: EntryFields | undefined;
   /** Whether the recorded cost is that of a failed run of a job, which the next run must not inherit. */
   #isCostFromFailedRun = false;
   #isInJobRun = false;
@@ -83,12 +85,14 @@ export class Reservation {
 
   /**
    * Notes the total cost so far, without I/O. It replaces an earlier total, except that objects are merged by name.
+   * The last `entry` is stored with the commit.
    * After the commit or release, a cost can no longer be billed, and the first such call logs that.
    * @throws {TypeError} if `cost` is invalid.
    */
-  record(cost: Cost): void {
-    rejectExtraOptions(arguments, 1);
+  record(cost: Cost, options: EntryOption = {}): void {
+    rejectExtraOptions(arguments, 2);
     this.#discardCostOfFailedRun();
+    this.#recordEntry(options);
     this.#recorded = mergeCosts(this.#recorded, validateCost("cost", cost ?? NaN));
     if (!this.#isSettled || this.#hasLoggedLateCost) return;
     this.#hasLoggedLateCost = true;
@@ -150,8 +154,9 @@ export class Reservation {
    * release or a commit with a different cost, 404 `unknown_reservation`, or 400 `unknown_limit` if `cost` names a limit
    * that it cannot bill. A number other than 0 gets a 400 if metered limits were reserved with different costs.
    */
-  async commit(cost?: Cost): Promise<void> {
-    rejectExtraOptions(arguments, 1);
+  async commit(cost?: Cost, options: EntryOption = {}): Promise<void> {
+    rejectExtraOptions(arguments, 2);
+    this.#recordEntry(options);
     await this.#settle("commit", mergeCosts(this.#recorded, validateCost("cost", cost)));
   }
 
@@ -189,8 +194,13 @@ export class Reservation {
   }
 
   #discardCostOfFailedRun(): void {
-    if (this.#isCostFromFailedRun) this.#recorded = undefined;
+    if (this.#isCostFromFailedRun) this.#recorded = this.#entry = undefined;
     this.#isCostFromFailedRun = false;
+  }
+
+  #recordEntry(options: EntryOption): void {
+    rejectUnknownOptions(options, ["entry"]);
+    this.#entry = buildEntryFields(options.entry, this.#limiter.route.cluster.settings.logBinding) ?? this.#entry;
   }
 
   #startRenewal(): void {
@@ -222,7 +232,7 @@ export class Reservation {
 
   /** @param outcome Set only at the end of a `run` callback. */
   async #settle(action: SettleItem["action"], cost: Cost | undefined, outcome?: CallbackOutcome): Promise<void> {
-    const item: SettleItem = { reservation: this.#id, action, cost };
+    const item: SettleItem = { reservation: this.#id, action, cost, ...(action === "commit" && this.#entry) };
     if (outcome === "failed") item.failed = true;
     const endsCallback = outcome !== undefined;
     const endsJobRun = action === "commit" && (endsCallback ? this.#isFromId : this.#isInJobRun);
@@ -246,7 +256,7 @@ export class Reservation {
     const { action, cost, failed } = settlement.item;
     if (!isFirst) return;
     try {
-      const omission = this.#localHold!.settle(action === "release" ? 0 : cost, Date.now(), failed);
+      const omission = this.#localHold!.settle(action === "release" ? 0 : cost, Date.now(), failed, this.#entry);
       // The rest is billed, and no caller receives this error.
       const outcome = { ...settlement, isUnawaited: true };
       removeRejectedCost(outcome, omission);

@@ -1,5 +1,6 @@
 /** Delivers commits and releases, whatever happens to their callers (docs/reference/client-behaviour.md). */
 
+import type { EntryFields } from "./attached-entry.js";
 import type { WaitUntil } from "../env.js";
 import { expectField, hasCode, isUndecided, mayHaveBeenApplied, type Reply, TallykeepError } from "../error.js";
 import { Batcher } from "../transport/batcher.js";
@@ -18,7 +19,7 @@ const PENDING_MAX = 100_000;
 const ENDED_CODES = ["unknown_reservation", "reservation_settled"];
 
 /** An item of `POST /settle/batch`. A reservation of the fallback has no id, and is never sent. */
-export type SettleItem = {
+export type SettleItem = EntryFields & {
   reservation: string | undefined;
   action: "commit" | "release";
   cost?: Cost | undefined;

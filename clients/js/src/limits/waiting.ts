@@ -141,7 +141,8 @@ export class WaitQueues {
 }
 
 function buildKey(body: DecisionBody): string {
-  return JSON.stringify({ ...body, ttlMs: body.ttlMs !== undefined, onExpiry: undefined });
+  const subject = { ...body, ttlMs: body.ttlMs !== undefined, onExpiry: undefined };
+  return JSON.stringify(subject, (name, value) => (name === "entry" && typeof value === "object" ? undefined : value));
 }
 
 /** Returns whether `event` happens within `waitMs`. */

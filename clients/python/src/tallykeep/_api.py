@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
+from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
@@ -28,7 +29,7 @@ from ._checks import (
     validate_name,
     validate_time,
 )
-from ._entry import lossy_json, to_json
+from ._entry import add_fields, lossy_json, to_json
 from ._http import Connection, Response
 from ._names import is_container, normalize_identifier, normalize_name, require_identifier, spell_id
 from ._options import reject_unknown
@@ -38,10 +39,12 @@ from .results import (
     Decision,
     Duration,
     Entry,
+    EntryCount,
     Exclusions,
     FeedItem,
     FeedPage,
     Filter,
+    GroupCount,
     LimitDecision,
     OnExpiry,
     Page,
@@ -168,12 +171,14 @@ class Settlement:
     """Whether the local log has a line that marks the settlement as pending."""
     rejected: tuple[Cost, str] | None = None
     """The part of the cost that :meth:`drop_rejected_cost` has removed, and the reason."""
+    entry: bytes = b""
+    """The JSON fields that carry a commit's audit entry."""
 
     @property
     def json(self) -> bytes:
         """The item of ``POST /settle/batch``."""
         item = {"reservation": self.id, "action": self.action, "cost": self.cost}
-        return to_json(_drop_none(item | {"failed": self.failed or None}))
+        return add_fields(to_json(_drop_none(item | {"failed": self.failed or None})), self.entry)
 
     def drop_rejected_cost(self, outcome: object) -> bool:
         """Removes what ``outcome`` rejects from the cost of a block's commit, so that a mistake
@@ -248,6 +253,8 @@ def _read_decision(response: Response, fields: Json) -> Decision:
 def reserve(checks: ValidCheck | list[ValidCheck], ttl: Duration, on_expiry: OnExpiry) -> Atomic:
     """Builds an item of ``POST /reserve/batch``, for one or more checks."""
     ttl_ms = validate_duration("ttl_ms", ttl, 1, TTL_MS_MAX)
+    if isinstance(checks, list) and any(check.entry for check in checks):
+        raise ValueError("a reservation must not have an entry: pass it to commit")
     body = b'{%s,"ttlMs":%d,"onExpiry":"%s"}' % (
         _encode_checks(checks) if isinstance(checks, list) else checks.json[1:-1],
         ttl_ms,
@@ -343,6 +350,7 @@ def refund(
     type: str | None,
     amount: Amount | Mapping[str, Amount],
     time_ms: Time | None,
+    entry: bytes,
     key: str | None,
 ) -> Request[Json]:
     body = _limiter_fields(require_identifier(identifier), type)
@@ -354,7 +362,8 @@ def refund(
         body["amount"] = validate_int("amount", amount, 0, REQUESTS_MAX)
     if time_ms is not None:
         body["time"] = validate_time("time_ms", time_ms)
-    return Request("/refund", _read_object("refunded", int), to_json(body), _encode_key(key))
+    read = _read_object("refunded", int)
+    return Request("/refund", read, add_fields(to_json(body), entry), _encode_key(key))
 
 
 def reset(identifier: object, type: str | None, limit: str, key: str | None) -> Request[bool]:
@@ -432,6 +441,38 @@ def log_batch(bodies: list[bytes], keys: list[bytes] | None) -> BatchRequest[str
 def query(filters: Filter, limit: int | None, cursor: str | None) -> Request[Page]:
     body = _filter_fields(filters) | _drop_none({"limit": limit, "cursor": cursor})
     return Request("/query", _parse_page, lossy_json(body), is_audit=True, is_read=True)
+
+
+def count(filters: Filter, options: Json, cursor: str | None) -> Request[Json]:
+    body = _filter_fields(filters) | _drop_none(options | {"cursor": cursor})
+    read = _read_object("counts", list)
+    return Request("/count", read, lossy_json(body), is_audit=True, is_read=True)
+
+
+def add_counts(pages: list[Json]) -> EntryCount:
+    """Adds up the pages of ``POST /count``, each of which may have a part of any group."""
+    parts = defaultdict[bytes, list[Json]](list)
+    for page in pages:
+        for part in page["counts"]:
+            # As keys, True would equal 1.
+            parts[to_json([part.get("time"), part.get("value")])].append(part)
+
+    def add(some: list[Json]) -> tuple[int, int, int]:
+        names = "count", "sum", "unsummed"
+        count, total, unsummed = (sum(one.get(name, 0) for one in some) for name in names)
+        return count, total, unsummed
+
+    groups = [
+        GroupCount(one[0].get("time"), one[0].get("value"), *add(one)) for one in parts.values()
+    ]
+    gaps = ChainMap(*reversed(pages))
+    return EntryCount(
+        *add([part for page in pages for part in page["counts"]]),
+        tuple(groups),
+        gaps.get("archivedUntil"),
+        gaps.get("expiredUntil"),
+        gaps.get("denialsLeftOut", 0),
+    )
 
 
 def read_feed(
@@ -755,7 +796,8 @@ def _parse_page(response: Response) -> Page:
         raise _protocol_error(response, "has no entries") from error
     if not isinstance(cursor, str | None):
         raise _protocol_error(response, "has a cursor that is not a string")
-    return Page(entries, cursor, fields.get("archivedUntil"), fields.get("expiredUntil"))
+    gaps = fields.get("archivedUntil"), fields.get("expiredUntil"), fields.get("denialsLeftOut", 0)
+    return Page(entries, cursor, *gaps)
 
 
 def _parse_feed_page(response: Response) -> FeedPage:

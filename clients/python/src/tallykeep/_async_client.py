@@ -11,14 +11,16 @@ from typing import Any, Literal, Unpack
 from . import _api, _clock, _settings
 from ._api import OMITTED, Format, Json
 from ._checks import (
+    REQUESTS_MAX,
     validate_check,
     validate_checks,
     validate_choice,
+    validate_duration,
     validate_limits,
     validate_name,
     validate_time,
 )
-from ._entry import serialize_entry
+from ._entry import encode_attached_entry, serialize_entry
 from ._names import normalize_identifier
 from ._options import check_all_options
 from ._reservation import AsyncReservation
@@ -26,9 +28,11 @@ from ._session import Session
 from .results import (
     Amount,
     AsyncExport,
+    AttachedEntry,
     Check,
     Decision,
     Duration,
+    EntryCount,
     Fallback,
     FeedPage,
     Filter,
@@ -133,6 +137,7 @@ class AsyncClient:
         window_ms: Duration | None = None,
         limits: Sequence[Limit] | None = None,
         cost: RawCost = 1,
+        entry: AttachedEntry | None = None,
         wait_s: float | timedelta = 0,
         idempotency_key: str | None = None,
     ) -> Decision:
@@ -157,6 +162,9 @@ class AsyncClient:
                 The check is denied if the cost is negative, not a number, higher than its limit and
                 credits, or names an unknown limit. The logger ``tallykeep`` says why, at most every
                 10 s. A single number applies to every limit.
+            entry: an audit entry that is stored together with the cost, exactly once, if that is
+                counted, such as ``{"details": {"model": "large"}}``. The cluster adds the billed
+                amounts as ``_billed``, and cuts the entry to 4 KiB.
             wait_s: how long a denied call waits for its turn. It then returns the latest denial, or
                 does so earlier if waiting cannot help. Not allowed with ``idempotency_key``.
             idempotency_key: calls with the same key and the same arguments are applied once. By
@@ -167,7 +175,17 @@ class AsyncClient:
                 check has its own limits, although the policy for ``type`` has a metered limit.
             ProtocolError: the server at the endpoint is not tallykeep.
         """
-        check = validate_check(identifier, type, requests, window_ms, limits, cost, is_strict=True)
+        check = validate_check(
+            identifier,
+            type,
+            requests,
+            window_ms,
+            limits,
+            cost,
+            is_strict=True,
+            entry=entry,
+            log_binding=self._session.settings.log_binding,
+        )
         if wait_s:
             return await self._session.wait_for_turn(
                 self._session.check, check, idempotency_key, wait_s
@@ -185,7 +203,7 @@ class AsyncClient:
         may have different identifiers and types. The result contains the decision of each in
         ``results``. Other arguments and errors as for :meth:`check`.
         """
-        atomic = _api.check_all(validate_checks(checks))
+        atomic = _api.check_all(validate_checks(checks, self._session.settings.log_binding))
         return (await self._decide(atomic, idempotency_key, wait_s))[0]
 
     async def charge(
@@ -198,6 +216,7 @@ class AsyncClient:
         limits: Sequence[Limit] | None = None,
         cost: RawCost = 1,
         time_ms: Time | None = None,
+        entry: AttachedEntry | None = None,
         idempotency_key: str | None = None,
     ) -> Decision:
         """Like :meth:`check`, but always counts the whole ``cost``, even beyond the limit:
@@ -211,7 +230,16 @@ class AsyncClient:
         negative, is not a number or names an unknown limit raises a ValueError. Other arguments and
         errors as for :meth:`check`.
         """
-        check = validate_check(identifier, type, requests, window_ms, limits, cost)
+        check = validate_check(
+            identifier,
+            type,
+            requests,
+            window_ms,
+            limits,
+            cost,
+            entry=entry,
+            log_binding=self._session.settings.log_binding,
+        )
         return await self._session.charge(_api.charge(check, time_ms), idempotency_key)
 
     async def refund(
@@ -221,6 +249,7 @@ class AsyncClient:
         *,
         amount: Amount | Mapping[str, Amount],
         time_ms: Time | None = None,
+        entry: AttachedEntry | None = None,
         idempotency_key: str | None = None,
     ) -> Json:
         """Refunds requests that :meth:`check` or :meth:`charge` counted, but never more than were
@@ -240,7 +269,8 @@ class AsyncClient:
         time. Like all billing calls, this one raises a ValueError if ``identifier`` is empty or
         None. Other arguments and errors as for :meth:`charge`.
         """
-        request = _api.refund(identifier, type, amount, time_ms, idempotency_key)
+        attached = encode_attached_entry(entry, self._session.settings.log_binding)
+        request = _api.refund(identifier, type, amount, time_ms, attached, idempotency_key)
         return await self._session.execute(request)
 
     async def reserve(
@@ -286,7 +316,9 @@ class AsyncClient:
         """Like :meth:`reserve`, for several checks that are counted atomically, as by
         :meth:`check_all`. They share one reservation.
         """
-        atomic = _api.reserve(validate_checks(checks), ttl_ms, on_expiry)
+        atomic = _api.reserve(
+            validate_checks(checks, self._session.settings.log_binding), ttl_ms, on_expiry
+        )
         return await self._decide(atomic, idempotency_key, wait_s)
 
     async def _decide(
@@ -497,6 +529,33 @@ class AsyncClient:
         ones. None, an empty list or a naive ``datetime`` raises a ValueError.
         """
         return await self._session.execute(_api.query(filters, limit, cursor))
+
+    async def count(
+        self,
+        *,
+        by: str | None = None,
+        interval_ms: Duration | None = None,
+        sum: str | None = None,
+        **filters: Unpack[Filter],
+    ) -> EntryCount:
+        """Counts all entries that match all filters (:class:`Filter`, without ``order``).
+
+        Args:
+            by: groups by a field, such as ``"userId"`` or ``"details.model"``.
+            interval_ms: groups by intervals of this length, which are aligned to the Unix epoch.
+            sum: adds up the whole numbers at this path, such as ``"_billed.amounts.tokens"``.
+            **filters: see :class:`Filter`.
+
+        Errors as for :meth:`query`.
+        """
+        options: Json = {"by": by, "sum": sum}
+        if interval_ms is not None:
+            options["intervalMs"] = validate_duration("interval_ms", interval_ms, 1, REQUESTS_MAX)
+        pages: list[Json] = []
+        cursor = None
+        while not pages or (cursor := pages[-1].get("cursor")):
+            pages.append(await self._session.execute(_api.count(filters, options, cursor)))
+        return _api.add_counts(pages)
 
     async def read_feed(
         self,

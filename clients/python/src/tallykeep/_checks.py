@@ -12,7 +12,7 @@ from numbers import Real
 from typing import Any, NamedTuple, TypeVar, get_args
 from zoneinfo import ZoneInfo
 
-from ._entry import to_json
+from ._entry import encode_attached_entry, to_json
 from ._names import NAME_BYTES_MAX, normalize_identifier, normalize_name, reject_unresolved, to_utf8
 from ._throttled_log import ThrottledLog
 from .results import Algorithm, Amount, Check, Duration, Limit, Period
@@ -49,6 +49,8 @@ class ValidCheck(NamedTuple):
     json: bytes
     problem: str | None = None
     """Why no limit can allow the cost, if ``cost`` is None."""
+    entry: bytes = b""
+    """The part of ``json`` that carries an audit entry."""
 
 
 class _InvalidCostError(ValueError):
@@ -64,6 +66,8 @@ def validate_check(
     cost: object,
     *,
     is_strict: bool = False,
+    entry: object = None,
+    log_binding: str | None = None,
 ) -> ValidCheck:
     """Validates the arguments of :meth:`AsyncClient.check`. ``is_strict`` is for a plain check,
     which the cluster would otherwise count as the Durable Objects guide does.
@@ -83,14 +87,24 @@ def validate_check(
         fields += b',"cost":%d' % cost
     if is_strict and config is not None:
         fields += b',"strict":true'
-    json = b'{"identifier":%s%s}' % (encode_basestring(identifier).encode(), fields)
-    return ValidCheck(identifier, type, config, cost, json)
+    attached = b"" if entry is None else encode_attached_entry(entry, log_binding)
+    json = b'{"identifier":%s%s%s}' % (encode_basestring(identifier).encode(), fields, attached)
+    return ValidCheck(identifier, type, config, cost, json, None, attached)
 
 
-def validate_checks(checks: Sequence[Check]) -> list[ValidCheck]:
+def validate_checks(checks: Sequence[Check], log_binding: str | None) -> list[ValidCheck]:
     """Validates the checks of an atomic batch."""
     return [
-        validate_check(one.identifier, one.type, one.requests, one.window_ms, one.limits, one.cost)
+        validate_check(
+            one.identifier,
+            one.type,
+            one.requests,
+            one.window_ms,
+            one.limits,
+            one.cost,
+            entry=one.entry,
+            log_binding=log_binding,
+        )
         for one in _to_tuple("checks", checks, Check, CHECKS_MAX)
     ]
 

@@ -16,7 +16,17 @@ from ._entry import serialize_entry
 from ._options import check_all_options
 from ._reports import log_unsettled
 from ._reservation import AsyncReservation
-from .results import Amount, Decision, Duration, Export, Filter, Limit, RawCost, ReserveResult
+from .results import (
+    Amount,
+    AttachedEntry,
+    Decision,
+    Duration,
+    Export,
+    Filter,
+    Limit,
+    RawCost,
+    ReserveResult,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -80,9 +90,9 @@ class Reservation:
     release = _blocking(AsyncReservation.release, is_cancellable=False)
     extend = _blocking(AsyncReservation.extend)
 
-    def record(self, cost: RawCost) -> None:
+    def record(self, cost: RawCost, *, entry: AttachedEntry | None = None) -> None:
         """Notes the total cost so far. See :meth:`tallykeep.AsyncReservation.record`."""
-        self._inner.record(cost)
+        self._inner.record(cost, entry=entry)
 
     def __enter__(self) -> Reservation:
         if self._inner._is_from_id:
@@ -123,6 +133,7 @@ class Client:
     get_terms = _blocking(AsyncClient.get_terms)
     change_terms = _blocking(AsyncClient.change_terms)
     query = _blocking(AsyncClient.query)
+    count = _blocking(AsyncClient.count)
     read_feed = _blocking(AsyncClient.read_feed)
 
     def __enter__(self) -> Client:
@@ -144,11 +155,22 @@ class Client:
         window_ms: Duration | None = None,
         limits: Sequence[Limit] | None = None,
         cost: RawCost = 1,
+        entry: AttachedEntry | None = None,
         wait_s: float | timedelta = 0,
         idempotency_key: str | None = None,
     ) -> Decision:
         """Counts a request against a limiter. See :meth:`tallykeep.AsyncClient.check`."""
-        check = validate_check(identifier, type, requests, window_ms, limits, cost, is_strict=True)
+        check = validate_check(
+            identifier,
+            type,
+            requests,
+            window_ms,
+            limits,
+            cost,
+            is_strict=True,
+            entry=entry,
+            log_binding=self._session.settings.log_binding,
+        )
         if wait_s:
             session = self._session
             return _loop.run(session.wait_for_turn(session.check, check, idempotency_key, wait_s))

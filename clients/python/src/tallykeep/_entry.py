@@ -7,11 +7,15 @@ from collections.abc import Mapping
 from contextlib import suppress
 from datetime import date, time
 from typing import Any
+from urllib.parse import unquote
 
 from ._names import is_container, normalize_name, spell_id, to_utf8, truncate_with_digest
 
 # Maximum size of an entry's JSON. The server accepts slightly more.
 ENTRY_BYTES_MAX = 1_000_000
+# The size to which the server cuts the entry of a bill. It is cut here already, so that no batch of
+# bills is too large.
+ATTACHED_BYTES_MAX = 4096
 # Maximum nesting depth that `_to_serializable` copies.
 DEPTH_MAX = 100
 # Fields of an entry for which `log` has arguments.
@@ -44,12 +48,39 @@ def serialize_entry(
         raise ValueError(f"extra_fields must not have {duplicate}: log has an argument for it")
     given = {"userId": user_id, "ip": ip, "details": details, "tenant": tenant}
     whole |= {key: value for key, value in given.items() if value is not None} | extra
+    return _serialize_fields(whole, ENTRY_BYTES_MAX)
+
+
+def encode_attached_entry(entry: object, encoded_binding: str | None) -> bytes:
+    """Returns the JSON fields with which a bill carries an entry, each after a comma. This never
+    raises, because an entry must not cost a bill.
+    """
+    if entry is None:
+        return b""
+    given = entry if isinstance(entry, Mapping) else {"details": entry}
+    whole = {"userId" if key == "user_id" else key: given[key] for key in given}
+    whole = {key: value for key, value in whole.items() if value is not None}
+    data = _serialize_fields(whole, ATTACHED_BYTES_MAX)
+    if len(data) > 2 * ATTACHED_BYTES_MAX:
+        # Very many short fields cannot be cut one by one.
+        data = _serialize_fields({"details": data.decode()}, ATTACHED_BYTES_MAX)
+    if encoded_binding is None:
+        return b',"entry":%s' % data
+    return b',"entry":%s,"entryBinding":%s' % (data, to_json(unquote(encoded_binding)))
+
+
+def add_fields(json_object: bytes, fields: bytes) -> bytes:
+    """Appends the result of :func:`encode_attached_entry` to an object that is not empty."""
+    return b"%s%s}" % (json_object[:-1], fields)
+
+
+def _serialize_fields(whole: dict[str, Any], bytes_max: int) -> bytes:
     for key in whole.keys() & {"userId", "ip", "tenant"}:
         # A value without a spelling must not keep the entry out of the log.
         with suppress(Exception):
             whole[key] = spell_id(key, whole[key])
     data = lossy_json(whole)
-    return data if len(data) <= ENTRY_BYTES_MAX else _truncate_entry(whole, len(data))
+    return data if len(data) <= bytes_max else _truncate_entry(whole, len(data), bytes_max)
 
 
 def lossy_json(value: object) -> bytes:
@@ -108,7 +139,7 @@ def _to_scalar(value: Any) -> Any:
         return f"[a {kind.__name__}]"
 
 
-def _truncate_entry(whole: dict[str, Any], size_bytes: int) -> bytes:
+def _truncate_entry(whole: dict[str, Any], size_bytes: int, bytes_max: int) -> bytes:
     """Serializes an oversized entry, truncating its largest values in place until it fits."""
     parents = [("", whole)]
     if isinstance(whole.get("details"), Mapping):
@@ -122,7 +153,7 @@ def _truncate_entry(whole: dict[str, Any], size_bytes: int) -> bytes:
     ]
     altered = []
     for value_bytes, path, parent, key in sorted(values, key=lambda one: one[0], reverse=True):
-        if size_bytes <= ENTRY_BYTES_MAX:
+        if size_bytes <= bytes_max:
             break
         short, record = _truncate(parent[key], path, is_name=parent is whole and key in _NAMES)
         saved_bytes = value_bytes - len(lossy_json(short)) - len(lossy_json(record)) - 1
@@ -131,7 +162,7 @@ def _truncate_entry(whole: dict[str, Any], size_bytes: int) -> bytes:
         parent[key] = short
         altered.append(record)
         size_bytes -= saved_bytes
-    if size_bytes > ENTRY_BYTES_MAX - len(b',"altered":[]') and "details" in whole:
+    if size_bytes > bytes_max - len(b',"altered":[]') and "details" in whole:
         # `details` has too many fields, or its keys are too long.
         short, record = _truncate(whole["details"], "/details", is_name=False)
         whole["details"] = {"value": short}

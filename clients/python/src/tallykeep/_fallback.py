@@ -185,9 +185,12 @@ class Fallback:
         self.settle(Held(usage), None)
         return decision, None
 
-    def settle(self, held: Held, cost: Cost | None, *, failed: bool = False) -> None:
+    def settle(
+        self, held: Held, cost: Cost | None, *, failed: bool = False, attached: bytes = b""
+    ) -> None:
         """Records the real cost of a local reservation, once. Omitted limits keep their reserved
-        cost, except for ``held.work_limits`` if the work has failed.
+        cost, except for ``held.work_limits`` if the work has failed. Each charge that results
+        carries the ``attached`` audit entry.
 
         Raises:
             RequestError: the cluster would reject the cost.
@@ -201,6 +204,10 @@ class Fallback:
         if isinstance(cost, int) and cost > 0 and held.needs_names:
             message = "the cost must name its limits, which were reserved with different costs"
             raise RequestError(message, status=400, code="invalid_field")
+        for index, held_entry in enumerate(held.entries):
+            if attached and isinstance(held_entry, Usage):
+                check = held_entry.check._replace(entry=attached)
+                held.entries[index] = held_entry._replace(check=check)
         is_work_cost = isinstance(cost, int) and cost > 0 and held.has_named_cost
         if isinstance(cost, dict):
             unreserved = {name: cost[name] for name in cost if name not in held.reserved_names}

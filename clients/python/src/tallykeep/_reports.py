@@ -3,7 +3,7 @@
 import asyncio
 import atexit
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from itertools import islice
@@ -13,7 +13,7 @@ from weakref import WeakSet
 from . import _api, _clock, _loop
 from ._api import BatchRequest, Json, Request, Settlement
 from ._checks import Cost, ValidCheck
-from ._entry import to_json
+from ._entry import add_fields, to_json
 from ._nodes import KEY_TTL_MARGIN_S
 from ._pending import PendingLog
 from ._throttled_log import ThrottledLog
@@ -38,6 +38,8 @@ UNACKNOWLEDGED_BATCHES_MAX = 1_000
 UNACKNOWLEDGED_RESEND_S = KEY_TTL_MARGIN_S - 10
 # This many charges or settlements fit into a request, even with the longest names.
 BATCH_MAX = 250
+# The same, if some of them have audit entries.
+BATCH_WITH_ENTRIES_MAX = 80
 
 Execute = Callable[..., Awaitable[Any]]
 OnSettled = Callable[[Settlement], None]
@@ -133,7 +135,13 @@ def _describe_rejected(commit: Settlement) -> str:
 
 
 def _encode_charge(charge: Json) -> bytes:
-    return to_json({name: charge[name] for name in ("type", "identifier", "cost", "time")})
+    fields = {name: charge[name] for name in ("type", "identifier", "cost", "time")}
+    return add_fields(to_json(fields), charge["entry"])
+
+
+def _measure_batch(entries: Iterable[bytes]) -> int:
+    """Returns how many items with these entries to send together."""
+    return BATCH_WITH_ENTRIES_MAX if any(islice(entries, BATCH_MAX)) else BATCH_MAX
 
 
 def _add_costs(old: Any, new: Any) -> Any:
@@ -198,6 +206,7 @@ class Reports:
             charge: Json = {"type": check.type, "identifier": check.identifier, "cost": cost}
             # `unmarked` is the part of the cost that no line has marked as pending yet.
             charge |= {"time": second_ms, "estimate": estimate, "unmarked": cost}
+            charge["entry"] = check.entry
             if after is None:
                 self._enqueue(charge)
                 return
@@ -283,7 +292,10 @@ class Reports:
     def _add(self, charge: dict[str, Any]) -> None:
         cost = charge["cost"]
         names = frozenset(cost if isinstance(cost, dict) else ())
-        key = charge["type"], charge["identifier"], charge["time"], names
+        key: object = charge["type"], charge["identifier"], charge["time"], names
+        if charge["entry"]:
+            # Each entry has its own amounts, so this charge is never added to another.
+            key = object()
         if total := self._sums.get(key):
             for field in ("cost", "estimate", "unmarked"):
                 total[field] = _add_costs(total[field], charge[field])
@@ -319,7 +331,8 @@ class Reports:
                 # five minutes left. So a probe goes first.
                 first = next(iter(self._sums.values()))
                 await self._execute(_api.probe(first["identifier"], first["type"]))
-                await self._send([self._sums.pop(key) for key in [*islice(self._sums, BATCH_MAX)]])
+                size = _measure_batch(charge["entry"] for charge in self._sums.values())
+                await self._send([self._sums.pop(key) for key in [*islice(self._sums, size)]])
             except (RuntimeError, TallykeepError) as error:
                 if isinstance(error, OutageError) and not is_last:
                     await asyncio.sleep(RESEND_PAUSE_S)
@@ -384,7 +397,7 @@ class Reports:
     async def _drain_settlements(self) -> None:
         # The queue is copied, because other threads add to it.
         while queued := list(self._settling.values()):
-            batch = queued[:BATCH_MAX]
+            batch = queued[: _measure_batch(one.entry for one in queued)]
             try:
                 results = await send_settlements(self._execute, self._on_settled, batch)
             except (RuntimeError, TallykeepError) as error:

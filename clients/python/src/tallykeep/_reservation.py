@@ -11,13 +11,14 @@ from . import _api, _clock
 from ._api import Settlement
 from ._checks import Cost, ValidCheck, round_cost
 from ._confirmation import confirm, renew_or_readmit
+from ._entry import encode_attached_entry
 from ._fallback import Held
 from ._options import check_all_options
 from ._renewal import Renewal
 from ._reports import log_late_cost, log_rejected_cost, log_unsettled
 from ._session import Session
 from .errors import OutageError, RequestError, TallykeepError
-from .results import Duration, RawCost
+from .results import AttachedEntry, Duration, RawCost
 
 # How the log names a reservation that the fallback allowed.
 _NO_ID = "(without an id)"
@@ -53,6 +54,7 @@ class AsyncReservation:
         self._is_from_id = not checks
         self._is_in_job_run = False
         self._recorded: Cost | None = None
+        self._entry = b""
         # Whether the recorded cost is that of a failed run, which the next run must not inherit.
         self._is_record_stale = False
         self._is_settled = False
@@ -71,18 +73,21 @@ class AsyncReservation:
             raise OutageError(message, retryable=True)
         return self._id
 
-    def record(self, cost: RawCost) -> None:
+    def record(self, cost: RawCost, *, entry: AttachedEntry | None = None) -> None:
         """Notes the total cost so far, in the format of :meth:`commit`. Limits that a mapping omits
-        keep their recorded cost. Sends no request. After the commit or release, a cost can no
-        longer be billed, and the first such call logs that.
+        keep their recorded cost, and the last ``entry`` is kept. Sends no request. After the commit
+        or release, a cost can no longer be billed, and the first such call logs that.
         """
         self._discard_stale_record()
+        self._record_entry(entry)
         self._recorded = _merge_costs(self._recorded, round_cost(cost))
         if self._is_settled and not self._has_logged_late_cost:
             self._has_logged_late_cost = True
             log_late_cost(self._id, self._recorded)
 
-    async def commit(self, cost: RawCost | None = None) -> None:
+    async def commit(
+        self, cost: RawCost | None = None, *, entry: AttachedEntry | None = None
+    ) -> None:
         """Sets the real cost. If it is less than the reserved cost, the difference is refunded.
         If it is more, all of it is counted, even beyond the limit.
 
@@ -92,6 +97,7 @@ class AsyncReservation:
                 limit that was not reserved may be named too, if only one check has it. A number
                 bills only the metered limits that were reserved. If the reserved cost named limits,
                 a number above 0 applies only to those.
+            entry: see :meth:`AsyncClient.check`.
 
         Raises:
             RequestError: the reservation was released, or committed with a different cost (409
@@ -102,7 +108,8 @@ class AsyncReservation:
             TallykeepError: see :meth:`AsyncClient.charge`.
         """
         real = _merge_costs(self._recorded, None if cost is None else round_cost(cost))
-        commit = Settlement(self._id, "commit", real, checks=self._checks)
+        self._record_entry(entry)
+        commit = Settlement(self._id, "commit", real, checks=self._checks, entry=self._entry)
         commit.ends_job_run = self._is_in_job_run
         try:
             await self._settle(commit)
@@ -148,7 +155,11 @@ class AsyncReservation:
 
     def _discard_stale_record(self) -> None:
         if self._is_record_stale:
-            self._recorded, self._is_record_stale = None, False
+            self._recorded, self._entry, self._is_record_stale = None, b"", False
+
+    def _record_entry(self, entry: AttachedEntry | None) -> None:
+        if entry is not None:
+            self._entry = encode_attached_entry(entry, self._session.settings.log_binding)
 
     def _open_block(self, loop: asyncio.AbstractEventLoop) -> None:
         self._session.open_blocks[self._interrupt] = os.getpid()
@@ -191,6 +202,7 @@ class AsyncReservation:
     def _build_final_commit(self, *, failed: bool) -> Settlement:
         commit = Settlement(self._id, "commit", self._recorded, failed, self._checks)
         commit.ends_job_run, commit.ends_block = self._is_from_id, True
+        commit.entry = self._entry
         return commit
 
     async def _settle(self, settlement: Settlement) -> None:
@@ -211,7 +223,9 @@ class AsyncReservation:
             raise
 
     def _settle_locally(self, held: Held, settlement: Settlement) -> None:
-        settle = partial(self._session.fallback.settle, held, failed=settlement.failed)
+        settle = partial(
+            self._session.fallback.settle, held, failed=settlement.failed, attached=settlement.entry
+        )
         try:
             settle(0 if settlement.action == "release" else settlement.cost)
         except RequestError as error:

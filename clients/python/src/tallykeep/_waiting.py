@@ -100,7 +100,7 @@ async def wait_for_turn(
 
 def _build_key(checks: Sequence[ValidCheck], *, is_list: bool, is_reservation: bool) -> object:
     # Each kind of call has its own form of a denial.
-    return is_list, is_reservation, *(one.json for one in checks)
+    return is_list, is_reservation, *(one.json.replace(one.entry, b"") for one in checks)
 
 
 def _get_decision(result: Decision | tuple[Decision, object]) -> Decision:

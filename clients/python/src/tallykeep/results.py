@@ -26,6 +26,10 @@ Amount = int | Decimal
 """A whole number."""
 RawCost = float | Decimal | Fraction | Mapping[str, float | Decimal | Fraction]
 """A number, or a number for each limit name. Fractions are rounded up."""
+AttachedEntry = Mapping[str, Any]
+"""An audit entry that is stored together with a bill. The keys ``type``, ``action``, ``user_id``,
+``ip``, ``tenant`` and ``details`` are the arguments of :meth:`AsyncClient.log`, but all optional.
+"""
 
 Handle = TypeVar("Handle")
 
@@ -70,6 +74,7 @@ class Check:
     window_ms: Duration | None = None
     limits: Sequence[Limit] | None = None
     cost: RawCost = 1
+    entry: AttachedEntry | None = None
 
 
 class _Verdict:
@@ -248,6 +253,36 @@ class Page:
     """Entries up to this time may exist only in the archive. None unless the query reaches it."""
     expired_until_ms: int | None = None
     """Entries up to this time may have expired. None unless the query reaches it."""
+    denials_left_out: int = 0
+    """In ``tallykeep.denials``: the denials in the time range that the record has left out."""
+
+
+@dataclass(frozen=True)
+class GroupCount:
+    """The entries that have one value, in one interval."""
+
+    time_ms: int | None
+    """The start of the interval. None without ``interval_ms``."""
+    value: str | float | bool | None
+    """The value of the field ``by``. None for the entries that have none."""
+    count: int
+    sum: int
+    """The exact sum. It is 0 without the argument ``sum``."""
+    unsummed: int
+    """The number of entries that have no whole number at the path ``sum``."""
+
+
+@dataclass(frozen=True)
+class EntryCount:
+    """The totals of all ``groups``. The last fields state what may be missing, as in a page."""
+
+    count: int
+    sum: int
+    unsummed: int
+    groups: tuple[GroupCount, ...]
+    archived_until_ms: int | None
+    expired_until_ms: int | None
+    denials_left_out: int
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ use crate::transport::request::json;
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
 pub struct NewEntry {
-    fields: RawFields,
+    pub(crate) fields: RawFields,
 }
 
 impl NewEntry {
@@ -60,9 +60,16 @@ impl NewEntry {
         if whole.len() <= ENTRY_BYTES_MAX {
             return whole;
         }
+        json(&self.fit(ENTRY_BYTES_MAX))
+    }
+
+    /// Returns the fields, with the largest values truncated if they have more than `bytes_max` bytes.
+    pub(crate) fn fit(&self, bytes_max: usize) -> RawFields {
         let mut fields = self.fields.clone();
-        shrink_to_limit(&mut fields);
-        json(&fields)
+        if json(&fields).len() > bytes_max {
+            shrink_to_limit(&mut fields, bytes_max);
+        }
+        fields
     }
 }
 
@@ -137,6 +144,9 @@ pub struct Page {
     /// the query reaches back that far.
     #[serde(rename = "archivedUntil")]
     pub archived_until_ms: Option<u64>,
+    /// In `tallykeep.denials`: the number of denials in the time range that the record has left out.
+    #[serde(default, rename = "denialsLeftOut")]
+    pub denials_left_out: u64,
 }
 
 /// One page of the feed.

@@ -31,14 +31,14 @@ struct Altered {
     sha256: String,
 }
 
-/// Truncates values until the entry is small enough to log.
-pub(crate) fn shrink_to_limit(entry: &mut RawFields) {
+/// Truncates values until the entry has at most `bytes_max` bytes.
+pub(crate) fn shrink_to_limit(entry: &mut RawFields, bytes_max: usize) {
     let mut bytes = json(entry).len();
     let whole = entry.get(DETAILS).map(ToOwned::to_owned);
     let mut details: RawFields =
         whole.as_ref().and_then(|whole| serde_json::from_str(whole.get()).ok()).unwrap_or_default();
     let mut altered = Vec::new();
-    while bytes > ENTRY_BYTES_MAX && altered.len() < CUTS_MAX {
+    while bytes > bytes_max && altered.len() < CUTS_MAX {
         let outer = entry.0.iter_mut().filter(|(name, _)| name != DETAILS).map(|one| ("", one));
         let inner = details.0.iter_mut().map(|one| ("/details", one));
         let largest = outer.chain(inner).max_by_key(|(_, (_, value))| value.get().len());
@@ -57,7 +57,7 @@ pub(crate) fn shrink_to_limit(entry: &mut RawFields) {
     }
     entry.set("altered", &altered);
     if let Some(mut whole) = whole
-        && json(entry).len() > ENTRY_BYTES_MAX
+        && json(entry).len() > bytes_max
     {
         altered.retain(|one| !one.path.starts_with("/details/"));
         altered.push(shorten("/details".to_owned(), &mut whole, false));

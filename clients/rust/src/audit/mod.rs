@@ -1,5 +1,6 @@
 //! The audit log: entries, filters and exports.
 
+pub(crate) mod count;
 pub(crate) mod entry;
 pub(crate) mod export;
 pub(crate) mod fields;

@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::api;
+use crate::api::{self, Api};
+use crate::audit::entry::NewEntry;
 use crate::error::{Result, require};
 use crate::limits::limiter::{Cost, Limit, check_integer, check_limits};
 use crate::outside;
@@ -32,6 +33,8 @@ pub struct Check<'a> {
     #[serde(rename = "config", skip_serializing_if = "Vec::is_empty")]
     pub(crate) limits: Vec<Limit>,
     pub(crate) cost: Cost,
+    #[serde(skip)]
+    pub(crate) entry: Option<&'a NewEntry>,
 }
 
 impl<'a> Check<'a> {
@@ -43,7 +46,13 @@ impl<'a> Check<'a> {
     /// bytes is truncated and suffixed with its digest.
     pub fn new(identifier: &'a str, type_: impl Into<Option<&'a str>>) -> Self {
         let identifier = outside::identifier(identifier);
-        Self { identifier, type_: type_.into(), limits: Vec::new(), cost: Cost::All(1) }
+        Self {
+            identifier,
+            type_: type_.into(),
+            limits: Vec::new(),
+            cost: Cost::All(1),
+            entry: None,
+        }
     }
 
     /// Sets the limits to apply instead of a policy: one [`Limit`], or up to 8 with different names or windows. A
@@ -57,6 +66,13 @@ impl<'a> Check<'a> {
     /// Sets how many requests this counts as: a number, or one for each limit name, such as `[("tokens", 1_800)]`.
     pub fn cost(self, cost: impl Into<Cost>) -> Self {
         Self { cost: cost.into(), ..self }
+    }
+
+    /// Sets an audit entry that is stored together with the cost, exactly once, if that is counted. The cluster adds
+    /// the billed amounts as `_billed`, and cuts the entry to 4 KiB. A reservation takes its entry from
+    /// [`Reservation::record_entry`](crate::Reservation::record_entry) instead.
+    pub fn entry(self, entry: &'a NewEntry) -> Self {
+        Self { entry: Some(entry), ..self }
     }
 
     /// Validates everything but the cost, which may be untrusted input.
@@ -107,18 +123,30 @@ impl<'a> Group<'a> {
     }
 
     pub(crate) fn reserve(self, ttl: Duration, on_expiry: OnExpiry) -> Result<Self> {
+        let rule = "a reservation must not have an entry: call Reservation::record_entry";
+        require(self.checks.iter().all(|check| check.entry.is_none()), rule)?;
         Ok(Self { expiry: Some((api::ttl_ms(ttl)?, on_expiry)), ..self })
     }
 
     /// Serializes the group as an item of a batch.
-    pub(crate) fn to_json(&self) -> Vec<u8> {
+    pub(crate) fn to_json(&self, api: &Api) -> Vec<u8> {
         let (mut body, (ttl_ms, on_expiry)) = match (self.is_list, self.expiry) {
             (false, None) => {
                 let check = &self.checks[0];
-                let strict = !check.limits.is_empty();
-                return if strict { json(&Strict { check, strict }) } else { json(check) };
+                let (entry, strict) = (api.attach(check.entry), !check.limits.is_empty());
+                let item = if strict {
+                    entry.add_to(&Strict { check, strict })
+                } else {
+                    entry.add_to(check)
+                };
+                return item.into_bytes();
             }
-            (true, None) => return json(&json!({"checks": self.checks, "atomic": true})),
+            (true, None) => {
+                let encode = |check: &Check<'_>| api.attach(check.entry).add_to(&json!(check));
+                let checks: Vec<_> = self.checks.iter().map(encode).collect();
+                return format!(r#"{{"atomic":true,"checks":[{}]}}"#, checks.join(","))
+                    .into_bytes();
+            }
             (false, Some(expiry)) => (json!(self.checks[0]), expiry),
             (true, Some(expiry)) => (json!({"checks": self.checks}), expiry),
         };

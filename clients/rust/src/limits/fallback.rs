@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use crate::api::millis;
 use crate::error::{Error, Result};
+use crate::limits::attached_entry::AttachedEntry;
 use crate::limits::blocks::{Blocks, NEVER_MS};
 use crate::limits::check::{Check, Group};
 use crate::limits::counts::Counts;
@@ -289,7 +290,7 @@ impl FallbackLimiter {
     }
 
     /// Returns the bill for a check, unless it is known to be unmetered.
-    pub(crate) fn find_bill(&self, check: &Check<'_>) -> Option<Bill> {
+    pub(crate) fn find_bill(&self, check: &Check<'_>, entry: AttachedEntry) -> Option<Bill> {
         if !check.limits.is_empty() {
             return None;
         }
@@ -302,7 +303,8 @@ impl FallbackLimiter {
         // Unlike `now_ms`, the system clock is still right after the machine was suspended.
         let time_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let identifier = check.identifier.to_string();
-        let usage = Usage { type_, identifier, time_s, cost: check.cost.clone(), estimate: None };
+        let usage =
+            Usage { type_, identifier, time_s, cost: check.cost.clone(), estimate: None, entry };
         let limits = limits.unwrap_or(&self.fallback_limits);
         let metered = limits.iter().filter(|one| one.metered).filter_map(|one| one.name.clone());
         Some((usage, metered.collect()))

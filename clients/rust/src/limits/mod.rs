@@ -1,5 +1,6 @@
 //! Limits: checks, reservations, and the fallback that decides during an outage.
 
+pub(crate) mod attached_entry;
 pub(crate) mod backlog;
 pub(crate) mod blocks;
 pub(crate) mod cancellation;

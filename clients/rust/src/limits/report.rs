@@ -1,17 +1,19 @@
 //! Reports the usage that the fallback has allowed, as charges with a time.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::api::Kind;
 use crate::error::Error;
+use crate::limits::attached_entry::AttachedEntry;
 use crate::limits::limiter::{Cost, REQUESTS_MAX};
 use crate::limits::settlement::SETTLEMENT_TARGET;
 use crate::limits::unacknowledged::Undone;
@@ -39,24 +41,31 @@ pub(crate) struct Usage {
     pub(crate) cost: Cost,
     /// The reserved cost, if the names in `cost` may be wrong. It is billed if the cluster knows none of them.
     pub(crate) estimate: Option<u64>,
+    pub(crate) entry: AttachedEntry,
 }
+
+/// Usage with the cost 0, so that only the cost's names distinguish keys. Usage with an entry is never added to other
+/// usage, and so also has a serial number.
+type SumKey = (Usage, Option<u64>);
 
 #[derive(Default)]
 pub(crate) struct Reports {
-    /// The sums that are not queued yet. A key has the cost 0, so that only the cost's names distinguish keys.
-    open: Mutex<HashMap<Usage, Usage>>,
+    /// The sums that are not queued yet.
+    open: Mutex<HashMap<SumKey, Usage>>,
+    next_serial: AtomicU64,
     /// Each sum holds one receiver until it is acknowledged or logged.
     pub(crate) pending: watch::Sender<()>,
 }
 
 impl Usage {
-    fn to_charge(&self) -> Value {
-        let Self { type_, identifier, time_s, cost, .. } = self;
-        json!({"type": type_, "identifier": identifier, "time": time_s * 1000, "cost": cost})
+    fn to_charge(&self) -> String {
+        let Self { type_, identifier, time_s, cost, entry, .. } = self;
+        let time = time_s * 1000;
+        entry.add_to(&json!({"type": type_, "identifier": identifier, "time": time, "cost": cost}))
     }
 
     fn into_item(self) -> PendingItem {
-        PendingItem(Kind::Reports, Some(self.to_charge().to_string().into()))
+        PendingItem(Kind::Reports, Some(self.to_charge().into()))
     }
 
     fn amounts(&mut self) -> impl Iterator<Item = &mut u64> {
@@ -104,8 +113,9 @@ impl Usage {
         if self.is_free() {
             return;
         }
-        let mut key = self.clone();
-        key.amounts().for_each(|amount| *amount = 0);
+        let take_serial = || calls.reports.next_serial.fetch_add(1, Ordering::Relaxed);
+        let mut key = (self.clone(), (!self.entry.is_empty()).then(take_serial));
+        key.0.amounts().for_each(|amount| *amount = 0);
         let mut open = lock(&calls.reports.open);
         if let Some(sum) = open.get_mut(&key) {
             let pairs = sum.amounts().zip(self.amounts());
@@ -162,7 +172,7 @@ impl Drop for UsageInDoubt {
     fn drop(&mut self) {
         for usage in &mut self.0 {
             if usage.cost.amounts().any(|amount| *amount > 0) {
-                log_doubt(usage.to_charge());
+                log_doubt(&usage.to_charge());
             }
         }
     }
@@ -177,18 +187,18 @@ pub(crate) struct SentCharges<'a> {
 impl Drop for SentCharges<'_> {
     fn drop(&mut self) {
         if self.is_in_doubt {
-            self.items.iter().flat_map(|item| serde_json::from_slice(item)).for_each(log_doubt);
+            self.items.iter().for_each(|item| log_doubt(&String::from_utf8_lossy(item)));
         }
     }
 }
 
-fn log_doubt(charge: Value) {
+fn log_doubt(charge: &str) {
     let line = format_args!("tallykeep: gave up a charge, which may be billed already: {charge}");
     local_log::write(SETTLEMENT_TARGET, line);
 }
 
 /// Owns a key of [`Reports::open`], so that the sum is logged if the runtime shuts down.
-struct OpenSum(Arc<Calls>, Option<Usage>);
+struct OpenSum(Arc<Calls>, Option<SumKey>);
 
 impl OpenSum {
     fn close(&mut self) -> Option<Usage> {

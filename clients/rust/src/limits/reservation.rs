@@ -8,7 +8,9 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::api;
+use crate::audit::entry::NewEntry;
 use crate::error::{Error, ErrorKind, Result};
+use crate::limits::attached_entry::AttachedEntry;
 use crate::limits::check::Group;
 use crate::limits::confirmation::{self, ReservationError};
 use crate::limits::fallback::Bill;
@@ -63,6 +65,7 @@ pub struct Reservation {
     /// The queue that the settlement wakes. Unknown for a handle made from an id.
     queue: Option<Key>,
     recorded: Option<Cost>,
+    entry: AttachedEntry,
     renewal: Option<Renewal>,
     on_drop: Option<Action>,
     is_job_run: bool,
@@ -104,6 +107,7 @@ impl Reservation {
             reserved: Vec::new(),
             queue: None,
             recorded: None,
+            entry: AttachedEntry::default(),
             renewal: None,
             on_drop: Some(Action::Release),
             is_job_run: false,
@@ -178,6 +182,12 @@ impl Reservation {
         self.recorded = self.recorded.take().into_iter().chain([cost.into()]).reduce(Cost::merge);
     }
 
+    /// Notes the audit entry that the commit stores, as [`Check::entry`](crate::Check::entry) does. It replaces an
+    /// earlier one.
+    pub fn record_entry(&mut self, entry: &NewEntry) {
+        self.entry = self.calls.api.attach(Some(entry));
+    }
+
     /// Settles the reservation at its actual cost: `cost`, or else the recorded cost, or else the reserved cost. Any
     /// unused amount is refunded, and any excess is counted, even beyond the limit. With a cost by name, unlisted
     /// limits have their recorded cost, or else the reserved cost. If the reserved cost named limits, a number above 0
@@ -236,7 +246,9 @@ impl Reservation {
         self.on_drop = None;
         let (cost, reserved) = (self.recorded.take(), std::mem::take(&mut self.reserved));
         let (location, queue) = (self.location.clone(), self.queue.take());
-        let settlement = Settlement::new(location, action, cost, reserved, queue, may_amend);
+        let entry = std::mem::take(&mut self.entry);
+        let entry = if action == Action::Release { AttachedEntry::default() } else { entry };
+        let settlement = Settlement::new(location, action, cost, entry, reserved, queue, may_amend);
         let calls = Arc::clone(&self.calls);
         // The current runtime is preferred, because the reservation's own may be idle or gone.
         let started = match Handle::try_current().ok().or(self.runtime.take()) {

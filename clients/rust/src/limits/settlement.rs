@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use crate::api::Kind;
 use crate::api::omit_nulls;
 use crate::error::{Error, Result};
+use crate::limits::attached_entry::AttachedEntry;
 use crate::limits::backlog::Lane;
 use crate::limits::check::Check;
 use crate::limits::confirmation::has_succeeded;
@@ -22,7 +23,6 @@ use crate::limits::unacknowledged::Undone;
 use crate::limits::waiting::Key;
 use crate::local_log::{self, COMMITS, Mark, USAGE_TARGET};
 use crate::transport::calls::{Calls, RESEND_PAUSE};
-use crate::transport::request::json;
 
 /// The `log` target of the details of reservations that could not be settled.
 pub(crate) const SETTLEMENT_TARGET: &str = "tallykeep::settlement";
@@ -60,6 +60,7 @@ pub(crate) struct Settlement {
     location: Location,
     action: Action,
     cost: Option<Cost>,
+    entry: AttachedEntry,
     reserved: Vec<Estimate>,
     /// The queue of the callers that may be waiting for this settlement.
     queue: Option<Key>,
@@ -79,6 +80,7 @@ impl Settlement {
         location: Location,
         action: Action,
         cost: Option<Cost>,
+        entry: AttachedEntry,
         reserved: Vec<Estimate>,
         queue: Option<Key>,
         may_amend: bool,
@@ -87,6 +89,7 @@ impl Settlement {
             location,
             action,
             cost,
+            entry,
             reserved,
             queue,
             may_amend,
@@ -184,7 +187,7 @@ impl Settlement {
                 Some(actual) => usage.cost.settle(actual, &metered),
                 None => usage.cost,
             };
-            billed.push(Usage { cost, ..usage });
+            billed.push(Usage { cost, entry: self.entry.clone(), ..usage });
         }
         Ok(billed)
     }
@@ -251,7 +254,7 @@ impl Settlement {
         let is_outage = result.as_ref().is_err_and(Error::is_outage);
         let permit = is_outage.then(|| calls.resent_settlements.try_acquire().ok()).flatten();
         if permit.is_some() && self.action != Action::Release {
-            self.mark = Some(COMMITS.mark(self.to_item()));
+            self.mark = Some(COMMITS.mark(self.encode()));
         }
         // The caller may have dropped its future.
         let _ = caller.send(self.to_reply(&result));
@@ -283,7 +286,7 @@ impl Settlement {
     async fn send_once(&mut self, calls: &Arc<Calls>) -> (Result<()>, Vec<String>) {
         // The runtime may shut down while the request is in flight.
         let was_in_doubt = std::mem::replace(&mut self.may_be_billed, true);
-        let item = json(&self.to_item());
+        let item = self.encode().into_bytes();
         let outcome = calls.send_batched(Kind::Settlements, Lane::Ordinary, item, None).await;
         let rejection = outcome.as_ref().ok().filter(|one| one.response.status == 400);
         let unknown = rejection.map(|one| one.response.unknown_limits()).unwrap_or_default();
@@ -312,6 +315,11 @@ impl Settlement {
     }
 
     /// Returns the settlement as an item of `POST /settle/batch`.
+    fn encode(&self) -> String {
+        self.entry.add_to(&self.to_item())
+    }
+
+    /// Returns that item without its entry.
     fn to_item(&self) -> Value {
         let mut item = match self.action {
             Action::Commit | Action::CommitJobRun => {
@@ -355,7 +363,7 @@ impl Drop for Settlement {
         line["mayBeBilled"] = self.may_be_billed.into();
         local_log::write(SETTLEMENT_TARGET, line);
         // This line has no further fields, so that it can be sent as it is.
-        local_log::write(USAGE_TARGET, self.to_item());
+        local_log::write(USAGE_TARGET, self.encode());
     }
 }
 

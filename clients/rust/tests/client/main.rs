@@ -9,6 +9,7 @@ mod fake;
 mod fallback;
 mod faults;
 mod isolation;
+mod itemized_bills;
 mod job_runs;
 mod manual;
 mod metered;
