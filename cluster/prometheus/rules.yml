@@ -77,7 +77,8 @@ groups:
         expr: >-
           max by (job) (
           histogram_quantile(0.99, sum by (job, le)
-          (rate(tallykeep_http_request_seconds_bucket{job="tallykeep", endpoint="/check"}[5m]))) > 0.25
+          (rate(tallykeep_http_request_seconds_bucket{job="tallykeep", endpoint=~"/(check|reserve)(/batch)?"}[5m])))
+          > 0.25
           or histogram_quantile(0.99, sum by (job, instance, le)
           (rate(tallykeep_raft_log_sync_seconds_bucket{job="tallykeep"}[5m]))) > 0.1)
           unless on (job) ALERTS{alertname="TallykeepQuorumLost", alertstate="firing"}
@@ -86,6 +87,14 @@ groups:
         annotations:
           summary: "1% of checks, or of one node's fsyncs, take {{ $value | humanizeDuration }} or more."
           runbook_url: docs/operations/alerts.md#tallykeepslow
+
+      - alert: TallykeepChecksRejected
+        expr: sum by (job, type) (increase(tallykeep_checks_total{job="tallykeep", outcome="rejected"}[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Checks are rejected as invalid, so no limit decides them."
+          runbook_url: docs/operations/alerts.md#tallykeepchecksrejected
 
       - alert: TallykeepConnectionsRejected
         expr: sum by (job) (increase(tallykeep_http_connections_rejected_total{job="tallykeep"}[5m])) > 0

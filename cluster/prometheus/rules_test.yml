@@ -434,9 +434,9 @@ tests:
   - name: checks are slow
     interval: 1m
     input_series:
-      - { series: 'tallykeep_http_request_seconds_bucket{job="tallykeep", instance="a", le="0.25", endpoint="/check"}', values: '0+900x40' }
-      - { series: 'tallykeep_http_request_seconds_bucket{job="tallykeep", instance="a", le="0.5", endpoint="/check"}', values: '0+1000x40' }
-      - { series: 'tallykeep_http_request_seconds_bucket{job="tallykeep", instance="a", le="+Inf", endpoint="/check"}', values: '0+1000x40' }
+      - { series: 'tallykeep_http_request_seconds_bucket{job="tallykeep", instance="a", le="0.25", endpoint="/check/batch"}', values: '0+900x40' }
+      - { series: 'tallykeep_http_request_seconds_bucket{job="tallykeep", instance="a", le="0.5", endpoint="/check/batch"}', values: '0+1000x40' }
+      - { series: 'tallykeep_http_request_seconds_bucket{job="tallykeep", instance="a", le="+Inf", endpoint="/check/batch"}', values: '0+1000x40' }
     promql_expr_test:
       - expr: *firing
         eval_time: 20m
@@ -450,6 +450,25 @@ tests:
             exp_annotations:
               summary: "1% of checks, or of one node's fsyncs, take 475ms or more."
               runbook_url: docs/operations/alerts.md#tallykeepslow
+
+  - name: checks are rejected, under one policy continuously and under another once
+    interval: 1m
+    input_series:
+      - { series: 'tallykeep_checks_total{job="tallykeep", instance="a", outcome="rejected", type="api"}', values: '0+5x40' }
+      - { series: 'tallykeep_checks_total{job="tallykeep", instance="a", outcome="rejected", type="login"}', values: '0x10 1x30' }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="TallykeepChecksRejected"}', value: 1 }
+    alert_rule_test:
+      - alertname: TallykeepChecksRejected
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { job: tallykeep, severity: warning, type: api }
+            exp_annotations:
+              summary: "Checks are rejected as invalid, so no limit decides them."
+              runbook_url: docs/operations/alerts.md#tallykeepchecksrejected
 
   - name: a disk is slow
     interval: 1m
