@@ -19,11 +19,12 @@ export function readGap({ headers }) {
 }
 
 /** Says which entries a response from a log lacks. Returns an empty string if it lacks none. */
-export function describeGap({ archivedUntil, expiredUntil, redacted }) {
+export function describeGap({ archivedUntil, expiredUntil, redacted, denialsLeftOut = 0 }) {
   const sentences = [
     archivedUntil !== undefined && `Entries up to ${utcSecond(archivedUntil)} are only in the archive.`,
     expiredUntil > (archivedUntil ?? -1) && `Entries up to ${utcSecond(expiredUntil)} have expired.`,
     redacted > 0 && `Redacted entries may be missing: up to ${formatCount(redacted)}.`,
+    denialsLeftOut > 0 && `Denials of that time that the record has left out: ${formatCount(denialsLeftOut)}.`,
   ];
   return sentences.filter(Boolean).join(" ");
 }

@@ -10,7 +10,13 @@ import { link } from "../router.js";
 
 export const ADMIN_LOG = "tallykeep.system";
 export const USAGE_LOG = "tallykeep.usage";
-const LOGS = Object.entries({ "": "Default audit log", [ADMIN_LOG]: "Admin audit log", [USAGE_LOG]: "Usage log" });
+export const DENIAL_LOG = "tallykeep.denials";
+const LOGS = [
+  ["", "Default audit log"],
+  [ADMIN_LOG, "Admin audit log"],
+  [USAGE_LOG, "Usage log"],
+  [DENIAL_LOG, "Denials"],
+];
 const ORDERS = Object.entries({ "": "Newest first", asc: "Oldest first" });
 const CASES = Object.entries({ "": "Match case", ignore: "Ignore case" });
 const RANGE_DEFAULT_MS = 86_400_000;

@@ -1,4 +1,4 @@
-/** What has happened to a customer: recent denials, and the timeline of the usage log. */
+/** What has happened to a customer: denials, and the timeline of the usage log. */
 
 import { postJson } from "../api.js";
 import { h } from "../dom.js";
@@ -6,7 +6,7 @@ import { NONE, escapeText, exactTimeTag, formatCount, safeLines, safeText, utcSe
 import { describeTerms } from "../limits.js";
 import { pagedList } from "../list.js";
 import { staticTable } from "../table.js";
-import { USAGE_LOG, fieldLink, logPath } from "./audit-filter.js";
+import { DENIAL_LOG, USAGE_LOG, fieldLink, logPath } from "./audit-filter.js";
 import { describeReserved } from "./customer-reservations.js";
 
 const REASONS = {
@@ -29,12 +29,20 @@ export function describeDenial({ reason, limit, cost, remaining }, counts) {
 /** Renders the denials of one limiter, as `/admin/denials` lists them. */
 export function denialsTable(denials, counts) {
   const reason = (one) => (one.wouldDeny ? "Allowed, because the limit is soft. " : "") + describeDenial(one, counts);
-  return staticTable("Recent denials", denials, [
+  return staticTable("Denials", denials, [
     { title: "Last (UTC)", kind: "brief", cell: ({ lastTime }) => exactTimeTag(lastTime) },
     { title: "Reason", cell: reason },
     { title: "Requests", kind: "number", cell: ({ count }) => formatCount(count) },
     { title: "First (UTC)", kind: "brief", cell: ({ firstTime }) => exactTimeTag(firstTime) },
   ]);
+}
+
+/** Links to all stored denials of a customer. `leftOut` is the number of denials, of anybody, that the record lacks. */
+export function denialsNote(identifier, leftOut) {
+  const href = fieldLink({ binding: DENIAL_LOG, range: "all" }, "userId", identifier);
+  const gap =
+    leftOut > 0 && ` The record has left out ${formatCount(leftOut)} denials, which may include some of theirs.`;
+  return h("p", { class: "muted" }, h("a", { href }, "Search this customer's denials by minute."), gap);
 }
 
 /** Joins the `[amount, text]` pairs whose amounts are not 0: `5 granted, 3 used`. */

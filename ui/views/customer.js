@@ -9,7 +9,7 @@ import { emptyBox, loadingBox } from "../problem.js";
 import { link } from "../router.js";
 import { staticTable } from "../table.js";
 import { isDenied } from "./customer-card.js";
-import { timeline } from "./customer-history.js";
+import { denialsNote, timeline } from "./customer-history.js";
 import { liveCard } from "./customer-refresh.js";
 import { reservationList } from "./customer-reservations.js";
 import { readTerms } from "./policy-change.js";
@@ -47,7 +47,7 @@ export function mount(container, { query }, viewSignal) {
     periods.length + credits.length + denials.length > 0;
 
   startLoading(results, viewSignal, async (signal) => {
-    const [bindings, { denials, unreachableNodes }, types] = await Promise.all([
+    const [bindings, { denials, unreachableNodes, denialsLeftOut }, types] = await Promise.all([
       listBindings("RateLimiter", signal),
       getJson(withQuery("admin/denials", { identifier }), { signal }),
       getJson("admin/policies", { signal }),
@@ -78,6 +78,7 @@ export function mount(container, { query }, viewSignal) {
       unreachableNodes.length > 0 &&
         banner("warn", "Denials may be missing.", `These nodes did not respond: ${unreachableNodes.join(", ")}.`),
       shown.map((one) => liveCard(one, signal)),
+      denials.length + denialsLeftOut > 0 && denialsNote(identifier, denialsLeftOut),
       usedBindings.map((binding) => reservationList(binding, identifier, signal)),
       shown.length === 0 &&
         emptyBox("No usage was found. The identifier must match exactly, including its case.", hint),

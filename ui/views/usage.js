@@ -20,8 +20,11 @@ const typeColumn = { title: "Type", cell: (row) => safeText(row.type) };
 const limitColumn = { title: "Limit", cell: (row) => safeText(row.limit) };
 const ACCOUNT_COLUMNS = [{ title: "Identifier", cell: customerLink }, typeColumn, limitColumn];
 
-/** A prepaid limit has no allowance of which a share could be used, so its rows come last. */
-const usedShare = ({ total, allowance }) => (allowance > 0 ? total / allowance : -1);
+/** Returns the share that `minPercent` compares. A period with neither an allowance nor credits comes last. */
+function usedShare({ total, allowance, paidByCredits, credits }) {
+  const prepaid = allowance + paidByCredits + (credits?.closing ?? 0);
+  return prepaid > 0 ? total / prepaid : -1;
+}
 
 function monthSelect(chosen) {
   const now = new Date();
@@ -42,7 +45,7 @@ export function mount(container, { query }, signal) {
   const [month, percent] = [monthSelect(query.month), select({ name: "percent" }, PERCENTS, query.percent)];
   const form = searchForm("usage", "Filter", [
     field("Month", month),
-    field("Allowance used", percent),
+    field("Allowance and credits used", percent),
     field("Binding", bindingSelect("RateLimiter", [["", "Default"]], query.binding, signal)),
   ]);
   // The node filters only open periods by their percentage.

@@ -51,7 +51,7 @@ test("a customer's page explains a denial by a cap, and changes or removes the c
   const figures = (await table("Limits").locator("td").allTextContents()).slice(1, 6);
   assert.deepEqual(figures, ["1,200 of 1,000 120%", "200 of 500 40%", "300", "0", "0"]);
   await table("Limits").getByText("metered, soft, overage capped at 500").waitFor();
-  await table("Recent denials").getByText("Insufficient allowance, credits and capped overage").waitFor();
+  await table("Denials").getByText("Insufficient allowance, credits and capped overage").waitFor();
 
   async function setTerm(title, label, value, expected) {
     await press(page, "Set a term…");

@@ -397,7 +397,7 @@ test("a customer who exceeds a soft limit is not shown as denied", async () => {
   const banner = page.locator(".card .health[data-state=warn]");
   assert.match(await banner.textContent(), /^Allowed because a limit is soft.*“1 per hour”/);
   const reason = "Allowed, because the limit is soft. Rate limit reached: it cost 1, and 0 remained.";
-  await waitForRows(page.getByRole("table", { name: "Recent denials" }), [[reason, 2]], 1);
+  await waitForRows(page.getByRole("table", { name: "Denials" }), [[reason, 2]], 1);
   await waitForRows(page.getByRole("table", { name: "Limits" }), [["1 per hoursoft", "1 of 1 100%"]]);
 
   await put("payg", { limits: [{ name: "tokens", requests: 10, period: "year", metered: true, soft: true }] });

@@ -125,7 +125,7 @@ test("why was this customer denied: every node gives the same reason, and shows 
     await page.keyboard.press("Enter");
     const card = page.locator(".card", { has: page.getByRole("link", { name: "api", exact: true }) });
     assert.ok((await card.locator(".health").textContent()).endsWith(reason));
-    assert.deepEqual((await readTable(card, "Recent denials"))[0].slice(1, 3), [reason, "3"]);
+    assert.deepEqual((await readTable(card, "Denials"))[0].slice(1, 3), [reason, "3"]);
     assert.deepEqual((await readTable(card, "Limits"))[0].slice(2, 5), ["300", "100", "100"]);
     if (node === followers[0]) await checkLayoutsAndClose(page, "support-customer");
     else await page.context().close();
