@@ -2,10 +2,13 @@
 
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
+from signal import SIGTERM
 from typing import Any
 
+from tallykeep import Client
 from tallykeep_testing import BINARY, ROOT
 from tallykeep_testing.installed import InstalledCluster, installed_cluster
 from tallykeep_testing.markdown import code_blocks
@@ -79,3 +82,27 @@ def test_new_plan_replaces_no_pending_cancellation(tmp_path: Path) -> None:
         for _ in range(2):
             run(script, tmp_path, TALLYKEEP_URL=create_admin_url(cluster))
             assert list_pending() == expected
+
+
+def test_second_binding_keeps_the_existing_objects_and_has_its_own_retention() -> None:
+    page = (ROOT / "docs/operations/retention.md").read_text()
+    (wrangler,) = code_blocks(page, "toml")
+    (command,) = re.findall(r"^tallykeep (.*--binding LONG_TERM.*)", page, re.MULTILINE)
+    with installed_cluster(3) as cluster, Client(cluster.url, timeout_s=60) as client:
+        client.log("login", "before")
+        assert client.check("acme", "api", requests=1, window_ms=3_600_000)
+        for id in cluster.ids:
+            config = cluster.folder / f"{id}/etc/node.toml"
+            config.with_name("wrangler.toml").write_text(wrangler)
+            config.write_text('wrangler = "wrangler.toml"\n' + config.read_text())
+            cluster.signal(id, SIGTERM)
+            cluster.start(id)
+        cluster.run(*command.split())
+        with Client(cluster.url, timeout_s=60, log_binding="LONG_TERM") as long_term:
+            long_term.log("login", "kept")
+            assert [entry.action for entry in long_term.query().entries] == ["kept"]
+        assert [entry.action for entry in client.query(type="login").entries] == ["before"]
+        assert not client.check("acme", "api", requests=1, window_ms=3_600_000)
+        assert list(json.loads(cluster.run("settings", "--json"))["bindingRetentionsMs"]) == [
+            "LONG_TERM"
+        ]
