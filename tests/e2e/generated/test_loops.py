@@ -68,4 +68,4 @@ def test_exactly_the_allowed_checks_stay_billed(build, tmp_path):
             cluster.signal(cluster.leader(), SIGKILL)
             wait_for("a decision of the next leader", lambda: check("acme") == "allowed")
             assert loop.communicate(timeout=120) == ("", "")
-        assert json.loads(cluster.run("usage", "acme", "--json"))["total"] == 62
+        assert json.loads(cluster.run("usage", "acme", "--format", "ndjson"))["total"] == 62
