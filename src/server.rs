@@ -328,9 +328,10 @@ async fn run_node(
         None => {
             tracing::info!("stopping: transferring leadership and finishing open requests");
             node.start_draining();
-            // If all nodes are stopping, there may be no majority later.
-            let stored = timeout(ACCESS_FLUSH_TIMEOUT, denials.flush());
-            let _ = tokio::join!(stored, transferred, sleep(READYZ_NOTICE));
+            // The denials come first: if all nodes are stopping, the transfer may leave no leader to store them.
+            let notice = sleep(READYZ_NOTICE);
+            let _ = timeout(ACCESS_FLUSH_TIMEOUT, denials.flush()).await;
+            tokio::join!(transferred, notice);
         }
         // Raft may still be running, and this node may still be the leader.
         Some(ServeError::Stopped(_)) => transferred.await,

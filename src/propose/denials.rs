@@ -196,14 +196,16 @@ impl DenialSums {
         }
     }
 
-    /// Removes and returns the sums, oldest first, and the denials that were left out.
+    /// Removes and returns the sums, and the denials that were left out. The smallest shares come first, so that a flood is what
+    /// a node loses if it cannot store them all before it stops.
     pub fn take(&mut self) -> (Vec<DenialSum>, Vec<LeftOut>) {
         let (mut sums, mut left_out) = (Vec::new(), Vec::new());
-        for (_, share) in self.shares.drain() {
+        let mut shares = Vec::from_iter(self.shares.drain().map(|(_, share)| share));
+        shares.sort_by_key(|share| share.size_bytes);
+        for share in shares {
             sums.extend(share.sums.into_values());
             left_out.extend(Some(share.left_out).filter(|it| it.count > 0));
         }
-        sums.sort_by_key(|sum| sum.denials.first_ms);
         self.free_bytes = self.free_bytes.saturating_sub(left_out.len() * SUM_BYTES);
         self.share_bytes_max = 0;
         (sums, left_out)

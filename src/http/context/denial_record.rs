@@ -121,8 +121,8 @@ impl DenialWriter {
             taken
         };
         if is_recording {
-            unwritten.extend(sums.into_iter().filter_map(|sum| self.build_sum_entry(sum)));
             unwritten.extend(left_out.into_iter().map(build_left_out_entry));
+            unwritten.extend(sums.into_iter().filter_map(|sum| self.build_sum_entry(sum)));
         }
         self.write(unwritten).await
     }
