@@ -196,7 +196,7 @@ test("the customer view shows a warning if the customer's reservations were rece
   assert.equal(await page.locator(".health").getAttribute("data-state"), "warn");
   assert.match(
     await page.locator(".health").textContent(),
-    /^Recently denied\..*Rate limit reached: it cost 60, and 40 remained\./,
+    /^Recently denied\..*Rate limit reached for “tokens”: it cost 60, and 40 remained\./,
   );
   await page.context().close();
 });
