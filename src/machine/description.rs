@@ -91,7 +91,10 @@ impl Operation {
 
     /// Returns the version of the Raft log's format that this operation requires.
     pub fn min_version(&self) -> u8 {
-        if self.has_attached_entry() {
+        // No gateway's check has an entry, but the format allows one.
+        let has_hit_entry =
+            matches!(self, Self::Hit(hit) if hit.checks.iter().any(|check| check.entry.is_some()));
+        if self.has_attached_entry() || has_hit_entry {
             return SINCE_0_7;
         }
         let refunded = match self {
@@ -149,6 +152,11 @@ impl Command {
             }
             Self::Cancel(cancellation) => (SINCE_0_7, &cancellation.operations),
             Self::Configure { settings, .. } if settings.list_own_retentions().next().is_some() => {
+                (SINCE_0_7, &[])
+            }
+            Self::Seed(seed)
+                if seed.file.default_quotas.values().any(|quota| quota.retention_ms.is_some()) =>
+            {
                 (SINCE_0_7, &[])
             }
             Self::Seed(_)
