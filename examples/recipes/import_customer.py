@@ -1,4 +1,13 @@
-"""Brings in a customer from another billing system, in mid-month."""
+"""Brings in a customer from another billing system, in mid-month.
+
+    $ tallykeep policy put service tokens=0/month,metered,alert-remaining=200
+    $ tallykeep plans put service pro tokens=10000
+    $ python examples/recipes/import_customer.py
+    acme has 8000 left, 2000 prepaid
+    globex has 2000 left, 2000 prepaid
+
+API token: --scope check --scope billing
+"""
 
 import time
 

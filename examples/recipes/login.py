@@ -1,4 +1,17 @@
-"""Locks an account for 30 minutes after five failed logins in 15 minutes."""
+"""Locks an account for 30 minutes after five failed logins in 15 minutes.
+
+    $ python examples/recipes/login.py
+    a is wrong
+    b is wrong
+    secret is correct
+    c is wrong
+    d is wrong
+    e is wrong
+    secret was not verified: try again in 30 minutes
+    $ tallykeep reset alice --type password
+
+API token: --scope check
+"""
 
 from collections.abc import Callable
 

@@ -1,4 +1,12 @@
-"""Functions for your own tests, which reach a month's end in seconds."""
+"""Functions for your own tests, which reach a month's end in seconds.
+
+    $ tallykeep policy put staging credits=1000/month,metered
+    $ python examples/recipes/month_end.py
+    the old month billed 700
+    the new month has 1000
+
+API token: --scope check --scope billing
+"""
 
 import math
 import time

@@ -1,4 +1,14 @@
-"""Limits an IPv6 user who owns more than one /64 network."""
+"""Limits an IPv6 user who owns more than one /64 network.
+
+    $ python examples/recipes/networks.py
+    2001:db8:0:1::/64: 10 of 15 allowed
+    2001:db8:0:2::/64: 10 of 15 allowed
+    2001:db8:0:3::/64: 10 of 15 allowed
+    2001:db8:0:4::/64: 0 of 15 allowed
+    2001:db8:0:100::/64: 10 of 15 allowed
+
+API token: --scope check
+"""
 
 from tallykeep import Check, Client, Decision, network_of
 

@@ -1,4 +1,17 @@
-"""Several products with different prices, paid from one prepaid wallet."""
+r"""Several products with different prices, paid from one prepaid wallet.
+
+    $ tallykeep policy put shop credits=0/month,metered \
+        tokens=0/month,metered,soft images=0/month,metered,soft
+    $ python examples/recipes/prices.py
+    after 2 images: 920000
+    after 1,000 model tokens: 917000
+    23 more images: insufficient_credits
+    billed credits 83000
+    billed images 2
+    billed tokens 1000
+
+API token: --scope check --scope billing
+"""
 
 from tallykeep import Client, Decision, Reservation
 

@@ -1,4 +1,14 @@
-"""A team's monthly allowance, which grows with its seats."""
+"""A team's monthly allowance, which grows with its seats.
+
+    $ tallykeep policy put workspace credits=1000/month,metered
+    $ python examples/recipes/seats.py
+    with 3 seats: 30000
+    after spending 400: 29600
+    with 5 seats: 49600
+    after the subscription: 600
+
+API token: --scope check --scope billing
+"""
 
 import time
 

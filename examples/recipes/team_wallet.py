@@ -1,4 +1,18 @@
-"""A team's prepaid wallet, with a monthly limit for each member."""
+"""A team's prepaid wallet, with a monthly limit for each member.
+
+    $ tallykeep policy put team credits=0/month,metered
+    $ tallykeep policy put member credits=1000/month
+    $ python examples/recipes/team_wallet.py
+    alice spent 600, and the wallet has 900
+    alice is denied: rate_limited
+    bob spent 600, and the wallet has 300
+    carol is denied: insufficient_credits
+    $ tallykeep terms override member acme/alice credits=5000
+    override  credits=5000 until removed
+    limits    credits=5000/month
+
+API token: --scope check --scope billing
+"""
 
 from tallykeep import Check, Client, Decision, Reservation
 

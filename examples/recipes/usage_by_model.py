@@ -1,4 +1,17 @@
-"""One customer's usage by day and by model."""
+"""One customer's usage by day and by model.
+
+    $ tallykeep policy put all-models tokens=10000/month,metered
+    $ tallykeep policy put by-model tokens=0/month,metered,soft
+    $ python examples/recipes/usage_by_model.py
+    … large 800
+    … small 20
+    $ tallykeep usage --type by-model --identifier-prefix acme/ --by-day
+    type      identifier  limit   date        total
+    by-model  acme/large  tokens  …  800
+    by-model  acme/small  tokens  …  20
+
+API token: --scope check --scope billing
+"""
 
 import time
 

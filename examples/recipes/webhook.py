@@ -1,6 +1,18 @@
 """Forwards the usage log to a webhook, in order and at least once.
 
 Usage: WEBHOOK_SECRET=SECRET python webhook.py URL CURSOR_FILE
+
+    $ tallykeep policy put hooks credits=0/month,metered,alert-remaining=100
+    $ tallykeep grants create hooks acme credits 500 --grant-id payment-1
+    $ tallykeep check acme --type hooks --cost credits=450
+    $ export WEBHOOK_SECRET=change-me
+    $ python examples/recipes/webhook_receiver.py 8000 &
+    $ python examples/recipes/webhook.py http://127.0.0.1:8000/ cursor.txt &
+    …hooks None policy
+    hooks acme grant
+    hooks acme low_balance
+
+API token: --scope read --binding tallykeep.usage
 """
 
 import hmac

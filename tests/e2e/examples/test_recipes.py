@@ -1,10 +1,11 @@
 """Tests the example programs in ``examples/recipes``.
 
-Each recipe has a page in ``docs/guide/recipes``, whose commands the tests run to set up the cluster.
+Each recipe's docstring shows a shell session, whose commands the tests run to set up the cluster.
 """
 
 from __future__ import annotations
 
+import ast
 import hmac
 import json
 import os
@@ -35,12 +36,12 @@ from tallykeep_testing.cluster import running_cluster
 from tallykeep_testing.fake import ReceivedRequest, Reply
 from tallykeep_testing.fixtures import Nodes, unique_name
 from tallykeep_testing.installed import InstalledCluster, installed_cluster
-from tallykeep_testing.markdown import code_blocks
 from tallykeep_testing.ports import dead_endpoint, free_port
 from tallykeep_testing.wait import wait_for
 
 RECIPES = ROOT / "examples/recipes"
-PAGES = {path.stem: path.read_text() for path in sorted(ROOT.glob("docs/guide/recipes/*.md"))}
+# The session of webhook.py runs the receiver.
+NAMES = sorted({path.stem for path in RECIPES.glob("*.py")} - {"webhook_receiver"})
 DAY_S = 86_400
 Load = Callable[..., Any]
 
@@ -59,24 +60,32 @@ def reader_url() -> Iterator[str]:
         yield f"tallykeep://{cluster.hosts[0]}"
 
 
-def find_page(name: str) -> str:
-    """Returns the text of the page that shows a recipe."""
-    (page,) = (text for text in PAGES.values() if f"# examples/recipes/{name}.py\n" in text)
-    return page
+def read_docstring(name: str) -> str:
+    module = ast.parse((RECIPES / f"{name}.py").read_text())
+    return ast.get_docstring(module, clean=False) or ""
+
+
+def list_steps(name: str) -> list[tuple[str, str]]:
+    """Returns each group of consecutive commands in a recipe's session, with the output shown."""
+    session = "".join(re.findall(r"(?m)^    (.*\n)", read_docstring(name).replace("\\\n", "")))
+    steps = re.findall(r"((?:\$ .*\n)+)((?:[^$].*\n)*)", session)
+    return [(re.sub(r"(?m)^\$ ", "", commands), shown) for commands, shown in steps]
 
 
 def list_commands(name: str, pattern: str) -> list[str]:
-    """Returns the arguments of each matching `tallykeep` command on a recipe's page."""
-    script = "".join(code_blocks(find_page(name), "sh")).replace("\\\n", "")
+    """Returns the arguments of each matching `tallykeep` command in a recipe's session."""
+    script = "".join(commands for commands, _ in list_steps(name))
     return re.findall(rf"(?m)^tallykeep ((?:{pattern}) .*)", script)
 
 
 @cache
 def set_up(node: InstalledCluster, name: str) -> str:
     """Stores a recipe's policies, creates its API token, and returns the connection string."""
-    commands = list_commands(name, "policy|plans|tokens")
-    *_, url = (node.run(*shlex.split(command)) for command in commands)
-    return url
+    for command in list_commands(name, "policy|plans"):
+        node.run(*shlex.split(command))
+    (options,) = re.findall(r"(?m)^API token: (.*)", read_docstring(name))
+    token = name.replace("_", "-")
+    return node.run("tokens", "create", token, *options.split(), "--connection-string")
 
 
 @pytest.fixture
@@ -144,24 +153,20 @@ def find_lockout_s(login: Any, name: str) -> int:
     return int(denial.value.retry_after_s)
 
 
-@pytest.mark.parametrize("path", sorted(RECIPES.glob("*.py")), ids=lambda path: path.name)
-def test_page_shows_the_whole_program(path: Path) -> None:
-    program = f"# examples/recipes/{path.name}\n{path.read_text()}"
-    assert program in code_blocks(find_page(path.stem), "python")
-
-
-@pytest.mark.parametrize("name", [name for name in PAGES if "```python" in PAGES[name]])
-def test_commands_print_what_the_page_shows(name: str, reader_url: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", NAMES)
+def test_commands_print_what_the_recipe_shows(name: str, reader_url: str, tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(RECIPES.parent)
     (tmp_path / "tallykeep").symlink_to(Path(BINARY).resolve())
     path = f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = os.environ | {"PATH": path, "TALLYKEEP_URL": reader_url}
     port, output = str(free_port()), tmp_path / "output"
-    steps = re.findall(r"(?s)```sh\n(.*?)```\n(?:```text\n(.*?)```)?", PAGES[name])
+    steps = list_steps(name)
     assert any("python examples/" in script and shown for script, shown in steps)
 
     def run(script: str, shown: str) -> None:
-        pattern = re.compile(re.escape(shown).replace("…", ".*") or ".*", re.DOTALL)
+        # The session omits the output of all but the last of consecutive commands.
+        omitted = "(?:.*\n)?" if script.count("\n") > 1 else ""
+        pattern = re.compile(omitted + (re.escape(shown).replace("…", ".*") or ".*"), re.DOTALL)
         command = ["bash", "-ec", re.sub(r"\b8000\b", port, script)]
         with output.open("w") as file:
             shell = subprocess.Popen(
@@ -179,9 +184,7 @@ def test_commands_print_what_the_page_shows(name: str, reader_url: str, tmp_path
                 os.killpg(shell.pid, signal.SIGKILL)
 
     for script, shown in steps:
-        # `set_up` creates the API tokens, on a cluster that requires them.
-        if "tokens create" not in script:
-            run(script, shown)
+        run(script, shown)
 
 
 def test_login_limit_counts_only_failed_attempts(load: Load) -> None:

@@ -1,4 +1,4 @@
-"""Runs the recipes in ``docs/guide/recipes`` that consist of shell commands."""
+"""Runs the shell scripts in ``examples/recipes``."""
 
 import json
 import os
@@ -13,13 +13,11 @@ from tallykeep_testing import BINARY, ROOT
 from tallykeep_testing.installed import InstalledCluster, installed_cluster
 from tallykeep_testing.markdown import code_blocks
 
-
-def read_scripts(name: str) -> list[str]:
-    return code_blocks((ROOT / f"docs/guide/recipes/{name}.md").read_text(), "sh")
+RECIPES = ROOT / "examples/recipes"
 
 
 def run(script: str, folder: Path, **variables: str) -> None:
-    path = f"{os.path.dirname(BINARY)}:{os.environ['PATH']}"
+    path = f"{RECIPES}:{os.path.dirname(BINARY)}:{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path, **variables}
     command = ["bash", "-e", "-o", "pipefail", "-c", script]
     subprocess.run(command, cwd=folder, env=environment, check=True, timeout=120)
@@ -38,7 +36,7 @@ def describe_policies(cluster: InstalledCluster) -> dict[str, Any]:
 
 
 def test_production_gets_the_policies_and_plans_of_staging(tmp_path: Path) -> None:
-    save, send = read_scripts("copy-policies")
+    save, send = "copy_policies.sh save >policies.txt", "copy_policies.sh send <policies.txt"
     with installed_cluster(1) as staging, installed_cluster(1) as production:
         credits = "credits=0/month,timezone=Europe/Berlin,metered,soft,overage=5"
         staging.run("policy", "put", "a b/c", "minute=60/1m,token-bucket,burst=9", credits)
@@ -56,10 +54,10 @@ def test_production_gets_the_policies_and_plans_of_staging(tmp_path: Path) -> No
 
 
 def test_new_plan_replaces_no_pending_cancellation(tmp_path: Path) -> None:
-    (script,) = read_scripts("replace-plan")
+    script = "replace_plan.sh studio pro pro-2027"
     with installed_cluster(1) as cluster:
         cluster.run("policy", "put", "studio", "minute=60/1m", "credits=0/month,metered")
-        for plan in ["free", "pro", "team"]:
+        for plan in ["free", "pro", "pro-2027", "team"]:
             cluster.run("plans", "put", "studio", plan, "credits=1000")
         for customer, plan, pending in [
             ("stays 'as is'", "pro", []),
