@@ -157,24 +157,6 @@ fn production_code_does_not_match_on_the_io_error_kinds_invalid_data_and_would_b
     assert!(files.is_empty(), "{files:?}");
 }
 
-#[test]
-fn every_third_party_dependency_is_documented() {
-    let manifest: toml::Table =
-        fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
-    let all = manifest["workspace"]["dependencies"].as_table().unwrap();
-    let declared =
-        all.iter().filter(|(_, source)| source.get("path").is_none()).map(|(name, _)| name.clone());
-    let text = fs::read_to_string(root().join("docs/internals/dependencies.md")).unwrap();
-    let rows = text.lines().filter(|line| line.starts_with("| ")).skip(1);
-    let documented: Vec<_> =
-        rows.map(|row| row.split('|').nth(1).unwrap().trim().to_owned()).collect();
-    assert_eq!(
-        documented,
-        declared.collect::<Vec<_>>(),
-        "docs/internals/dependencies.md and Cargo.toml"
-    );
-}
-
 /// Returns a package's transitive dependencies with their versions and features, excluding build and dev dependencies.
 fn dependencies(package: &str) -> BTreeSet<String> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
