@@ -1,5 +1,5 @@
 # Envoy with exact limits, by its rate limit service. limits.yaml has the limits. scripts/suite.sh proxies tests
-# both files. docs/guide/envoy.md says what to change.
+# both files. docs/guide/proxies.md#envoy says what to change.
 #
 # A request is counted in all limits, or denied with a 429 and counted in none. The nodes respond within a few
 # milliseconds. After the death of a leader they need up to a second, so the timeout is longer than Envoy's 20 ms.

@@ -53,7 +53,7 @@ test("the manual's blocks compile as strict TypeScript", (t) => {
     }),
   );
   assert.ok(files.length > 40);
-  writeFileSync(join(directory, "docs/guide/moving-in.md/app.ts"), READERS_APP);
+  writeFileSync(join(directory, "docs/guide/workers.md#migrate-from-cloudflare/app.ts"), READERS_APP);
   const compilerOptions = {
     strict: true,
     target: "ES2024",

@@ -1,5 +1,5 @@
 /**
- * Migrates a Worker from Durable Objects to tallykeep, using the code and commands of docs/guide/moving-in.md. An
+ * Migrates a Worker from Durable Objects to tallykeep, using the code and commands of docs/guide/workers.md#migrate-from-cloudflare. An
  * access log is replayed against the Worker throughout the migration.
  *
  * Set `ACCESS_LOG` to the path of an access log for a longer test. It replays that whole file against a cluster of
@@ -31,7 +31,7 @@ const DAY_MS = 86_400_000;
 const resolve = (path) => fileURLToPath(new URL(path, import.meta.url));
 const read = (path) => readFile(resolve(path), "utf8");
 const dayOf = (timeMs) => new Date(timeMs).toISOString().slice(0, 10);
-const page = await read("../../../docs/guide/moving-in.md");
+const page = await read("../../../docs/guide/workers.md#migrate-from-cloudflare");
 const workersPage = await read("../../../docs/guide/workers.md");
 
 /** Returns the only code block of moving-in.md that contains `text`. */

@@ -1,4 +1,4 @@
-"""Confirms the reservation of a queued job before each run (docs/guide/jobs.md)."""
+"""Confirms the reservation of a queued job before each run (docs/guide/model-tokens.md#bill-a-queued-job-once)."""
 
 from dataclasses import replace
 
