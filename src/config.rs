@@ -195,7 +195,7 @@ pub struct Settings {
     /// With this table, the node creates [scheduled backups](../operations/backup.md#scheduled-backups). Use the same
     /// table on all nodes.
     pub backups: Option<BackupSettings>,
-    /// The [ledger](../guide/verify-logs.md#the-ledger) records the size and root hash of every audit log.
+    /// The [ledger](../guide/evidence.md#the-ledger) records the size and root hash of every audit log.
     #[serde(default = "defaults::<LedgerSettings>")]
     pub ledger: LedgerSettings,
     /// With this table, clients need API tokens, which `tallykeep tokens` creates. Use the same table on all nodes.

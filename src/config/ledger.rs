@@ -23,13 +23,13 @@ pub struct LedgerSettings {
     #[serde_inline_default(Millis(60_000))]
     #[schemars(range(min = 1000, max = LEDGER_INTERVAL_MS_MAX))]
     pub interval: Millis,
-    /// The [outside witnesses](../guide/witnesses.md) that cosign the ledger. Use the same list on all
+    /// The [outside witnesses](../guide/evidence.md#add-an-outside-witness) that cosign the ledger. Use the same list on all
     /// nodes: a node's `/ledger/tlog/policy` requires a majority of the witnesses in that node's file.
     #[serde(default)]
     #[schemars(length(max = WITNESSES_MAX))]
     pub witnesses: Vec<WitnessSettings>,
     /// The public half of the key in the recovery file, as `NAME+ID+KEY`. It is included in the trust policy, so that
-    /// auditors accept the [keys that it endorses](../guide/verify-logs.md#when-keys-change) after a restore. `tallykeep
+    /// auditors accept the [keys that it endorses](../guide/evidence.md#when-keys-change) after a restore. `tallykeep
     /// init` sets it.
     pub recovery_key: Option<String>,
 }

@@ -473,7 +473,6 @@ export const RULES = [
 /** The rows of compatibility.md that need no rule, each with the reason. */
 export const UNTESTED = {
   [rowName(ALL, "storage not available")]: "the nodes here are healthy; cluster.test.js covers outages",
-  [rowName(ALL, "`Content-Type` of the request")]: "tested, and there is no difference",
   [rowName(ALL, "an object grows too large")]: "takes 128 MiB; the cluster tests of quotas fill smaller ones",
   [rowName(ALL, "`Authorization` of a request")]:
     "the cluster tests of tokens cover it; the nodes here accept requests without a token",
@@ -482,20 +481,14 @@ export const UNTESTED = {
   [rowName(CHECK, "`config` missing, with a `type`")]:
     "the cluster tests of policies cover it; the original accepts no type",
   [rowName(CHECK, "`type` in the body at the root")]: "the original has no endpoints outside objects",
-  [rowName(CHECK, "window with an unchanged config")]: "tested, and there is no difference",
   [rowName(CHECK, "count of a long window")]: "takes an hour",
-  [rowName(CHECK, "`windowMs` or `requests` that change within the window")]: "tested, and there is no difference",
   [rowName(CHECK, "time")]: "both sides share one clock here",
   [rowName(LOG, "shard at the root")]: "the original has no endpoints outside objects",
-  [rowName(QUERY, "`startTime: 0`")]: "tested, and there is no difference",
-  [rowName(QUERY, "`limit` left out, 0")]: "tested, and there is no difference",
   [rowName(QUERY, "a page reaches 16 MiB, or scans a million rows")]: "takes too long",
   [rowName(QUERY, "at the root")]: "the original has no endpoints outside objects",
   [rowName(EXPORT, "size")]: "not observable in a complete response",
-  [rowName(EXPORT, "CSV times")]: "tested, and there is no difference",
   [rowName("Retention", "when entries expire")]: "takes 30 days",
   [rowName("Retention", "length")]: "takes 30 days",
-  [rowName("Retention", "an expired entry that is not yet removed")]: "takes 30 days",
   [rowName(BINDINGS, "ids")]: "tested, and there is no difference",
   [rowName(BINDINGS, "reaching an object")]: "the client hides this difference",
   [rowName(BINDINGS, "a class that no migration creates")]: "this configuration prevents startup",

@@ -14,9 +14,7 @@ const BLOCK = /^ *```[jt]s\n(.*?)^ *```$/gms;
 const FILE_NAME = /^\/\/ ([\w./-]+)\.[cm]?[jt]s\n/;
 /** JavaScript cannot state the types of parameters, so a reader adds them. */
 const UNTYPED_PARAMETER = /: error TS(7006|7019|7031):/;
-/** test/types.test.js compiles this page's block as examples/worker, with Cloudflare's types. */
-const WORKER_PAGE = "docs/guide/workers.md";
-/** These are parts of the reader's Worker in moving-in.md. Its export route is an excerpt of `fetch`. */
+/** These are parts of the reader's Worker in workers.md. Its export route is an excerpt of `fetch`. */
 const READERS_APP = "export default { fetch(request: Request, env: object, ctx: object) {} };";
 const completeExcerpt = (code) =>
   code.includes("const exportRoute")
@@ -44,7 +42,7 @@ test("the manual's blocks compile as strict TypeScript", (t) => {
   // Work inside the package's directory, so that `tallykeep-client` can be imported by name.
   const directory = mkdtempSync(fileURLToPath(new URL("./.work-", import.meta.url)));
   t.after(() => rmSync(directory, { recursive: true, force: true }));
-  const files = PAGES.filter((page) => page !== WORKER_PAGE).flatMap((page) =>
+  const files = PAGES.flatMap((page) =>
     [...splitPage(readFileSync(join(root, page), "utf8"))].map(([name, code]) => {
       const file = join(directory, page, `${name}.ts`);
       mkdirSync(dirname(file), { recursive: true });
@@ -52,8 +50,8 @@ test("the manual's blocks compile as strict TypeScript", (t) => {
       return file;
     }),
   );
-  assert.ok(files.length > 40);
-  writeFileSync(join(directory, "docs/guide/workers.md#migrate-from-cloudflare/app.ts"), READERS_APP);
+  assert.ok(files.length > 20);
+  writeFileSync(join(directory, "docs/guide/workers.md/app.ts"), READERS_APP);
   const compilerOptions = {
     strict: true,
     target: "ES2024",

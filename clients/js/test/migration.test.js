@@ -1,5 +1,5 @@
 /**
- * Migrates a Worker from Durable Objects to tallykeep, using the code and commands of docs/guide/workers.md#migrate-from-cloudflare. An
+ * Migrates a Worker from Durable Objects to tallykeep, using the code and commands of docs/guide/workers.md. An
  * access log is replayed against the Worker throughout the migration.
  *
  * Set `ACCESS_LOG` to the path of an access log for a longer test. It replays that whole file against a cluster of
@@ -22,7 +22,7 @@ import { waitFor } from "./support/wait.js";
 import { serveWorker, startWorker } from "./support/workerd.js";
 
 const { ACCESS_LOG } = process.env;
-/** The request limit in support/gate.js, and in the `ratelimit` binding that moving-in.md configures. */
+/** The request limit in support/gate.js, and in the `ratelimit` binding that workers.md configures. */
 const LIMIT = 10;
 const PROCESSES = 2;
 const FLOODER = "127.2.0.1";
@@ -31,10 +31,9 @@ const DAY_MS = 86_400_000;
 const resolve = (path) => fileURLToPath(new URL(path, import.meta.url));
 const read = (path) => readFile(resolve(path), "utf8");
 const dayOf = (timeMs) => new Date(timeMs).toISOString().slice(0, 10);
-const page = await read("../../../docs/guide/workers.md#migrate-from-cloudflare");
-const workersPage = await read("../../../docs/guide/workers.md");
+const page = await read("../../../docs/guide/workers.md");
 
-/** Returns the only code block of moving-in.md that contains `text`. */
+/** Returns the only code block of workers.md that contains `text`. */
 function findBlock(text) {
   const blocks = [...page.matchAll(/^( *)```\w+\n(.*?)^\1```$/gms)].filter((match) => match[2].includes(text));
   assert.equal(blocks.length, 1, text);
@@ -42,7 +41,7 @@ function findBlock(text) {
   return code.replace(new RegExp(`^${indent}`, "gm"), "");
 }
 
-/** Applies a diff from moving-in.md to `source`. The diff abbreviates the body of each removed function as `{…}`. */
+/** Applies a diff from workers.md to `source`. The diff abbreviates the body of each removed function as `{…}`. */
 function applyDiff(source, diff) {
   for (const hunk of diff.trim().split("\n\n")) {
     const lines = (sign) => hunk.split("\n").flatMap((line) => (line.startsWith(sign) ? line.slice(1) : []));
@@ -98,7 +97,7 @@ async function startOldWorker(t, source) {
   return startWorker(t, modules, { objects: true });
 }
 
-/** Writes and builds the new Worker in `directory`, following step 3 of moving-in.md and workers.md. */
+/** Writes and builds the new Worker in `directory`, following workers.md. */
 async function buildNewWorker(directory, source, ca) {
   const app = applyDiff(source.replace(/^export { AuditLogger.*$/m, ""), findBlock("-async function"));
   await mkdir(join(directory, "src"));
@@ -107,7 +106,7 @@ async function buildNewWorker(directory, source, ca) {
   await copyFile(resolve("support/guide.js"), join(directory, "src/guide.js"));
   await copyFile(resolve("../examples/worker/workerd.capnp"), join(directory, "workerd.capnp"));
   await copyFile(ca, join(directory, "ca.crt"));
-  const [, build] = /^npx (esbuild .*)$/m.exec(workersPage);
+  const [, build] = /^npx (esbuild .*)$/m.exec(page);
   await promisify(execFile)("npx", ["--no", ...build.split(" ")], { cwd: directory });
 }
 
@@ -118,7 +117,7 @@ function countAllowed(requests) {
   return counts;
 }
 
-test("migrating a Worker under load by following moving-in.md enforces its limits and loses no audit entry", async (t) => {
+test("migrating a Worker under load by following workers.md enforces its limits and loses no audit entry", async (t) => {
   // Work inside the package's directory, so that `tallykeep-client` can be imported by name.
   const home = await mkdtemp(resolve("./.work-"));
   t.after(() => rm(home, { recursive: true, force: true }));
@@ -126,7 +125,7 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   await mkdir(repository);
   const variables = { FIXTURE: resolve("../../../tests/support/installed.sh") };
   /**
-   * Finds the code block that contains `text` in moving-in.md, and runs the block in bash. Adds `--all --json` to each
+   * Finds the code block that contains `text` in workers.md, and runs the block in bash. Adds `--all --json` to each
    * `tallykeep query` command, so that the test can parse the complete result.
    */
   const runBlock = async (text, own) => {
@@ -199,7 +198,7 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
       return count === served.filter(({ isOld }) => isOld).length && days;
     });
 
-  // Steps 1 to 3 of moving-in.md: install the cluster and build the new Worker.
+  // Install the cluster and build the new Worker.
   await runBlock("mkdir ../gate");
   const machines = ACCESS_LOG ? [1, 2, 3] : [1];
   const init = /`tallykeep init (.*?)`/.exec(page)[1].split(" ");
@@ -213,12 +212,12 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
 
   // Step 4: import yesterday's audit log.
   const importYesterday = async () => {
-    for (const text of ["curl", "import --dry-run", 'import "../gate']) await runBlock(text, { day: yesterday });
+    await runBlock("curl", { day: yesterday });
   };
   await serve([old], share(0.15), importYesterday());
 
-  // Step 5 of moving-in.md: switch the traffic. For a while, both the old and the new Worker serve requests.
-  const TALLYKEEP_URL = await cluster.runFromPage(workersPage, "tokens create");
+  // Switch the traffic. For a while, both the old and the new Worker serve requests.
+  const TALLYKEEP_URL = await cluster.runFromPage(page, "tokens create");
   const start = () => serveWorker(t, join(home, "gate/workerd.capnp"), { TALLYKEEP_URL });
   const moved = [];
   while (moved.length < PROCESSES) moved.push(await start());
@@ -227,7 +226,7 @@ test("migrating a Worker under load by following moving-in.md enforces its limit
   await serve([old, ...moved], share(0.2));
   const remainingDays = (await waitUntilIdle()).slice(1);
   const importRemainingDays = async () => {
-    for (const day of remainingDays) for (const text of ["curl", 'import "../gate']) await runBlock(text, { day });
+    for (const day of remainingDays) await runBlock("curl", { day });
   };
   await serve(moved, share(0.15), importRemainingDays());
   await old.end();

@@ -29,7 +29,6 @@ const cluster = await installCluster(test, 3, "--wrangler", GUIDE_WRANGLER);
 
 test("the example Worker of workers.md keeps rate limiting and logging while the leader is killed", async (t) => {
   const page = await read("../../../docs/guide/workers.md");
-  assert.ok(page.includes(await read("../examples/worker/src/index.ts")));
   // Work inside the package's directory, so that `tallykeep-client` can be imported by name.
   const directory = await mkdtemp(fileURLToPath(new URL("./.work-", import.meta.url)));
   t.after(() => rm(directory, { recursive: true, force: true }));

@@ -52,7 +52,7 @@ def url(cluster: InstalledCluster) -> str:
 def test_every_python_block_is_tested() -> None:
     # tests/e2e/litellm runs the module for the LiteLLM proxy, and tests/e2e/proxies the four
     # blocks for nginx.
-    assert len(SAMPLES) == len(code_blocks(TEXT, "python")) - len(FRAMEWORKS) - 1 - 4 == 12
+    assert len(SAMPLES) == len(code_blocks(TEXT, "python")) - len(FRAMEWORKS) - 1 - 4 == 6
     assert all(any(text in code for code, _ in SAMPLES) for text in FOLLOW_UP_COMMANDS)
 
 

@@ -24,8 +24,8 @@ from tallykeep_testing.wait import wait_for
 
 GET_POLICY = find_command("guide/evidence.md", "-o policy")
 GET_RECEIPT = find_command("guide/evidence.md", "-o receipt")
-KEEP_DAY = find_command("guide/verify-logs.md", "day.bundle")
-GET_LEDGER = find_command("guide/verify-logs.md", '"opened"')
+KEEP_DAY = find_command("guide/evidence.md", "day.bundle")
+GET_LEDGER = find_command("guide/evidence.md", '"opened"')
 PAGE = (ROOT / "docs/reference/verifier.md").read_text()
 CHECK, CHECK_AGAIN, FIND_LEAF = code_blocks(PAGE, "sh")
 [MAKE_LEAF] = code_blocks(PAGE, "python")

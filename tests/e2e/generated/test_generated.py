@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -16,9 +17,9 @@ import pytest
 
 from tallykeep_testing import ROOT
 from tallykeep_testing.installed import InstalledCluster, installed_cluster
-from tallykeep_testing.markdown import code_blocks
 
 HERE = Path(__file__).parent
+EXAMPLES = ROOT / "examples/generated"
 # Join continued lines, so that each command is on one line.
 PAGE = (ROOT / "docs/guide/generated-clients.md").read_text().replace("\\\n", "")
 GENERATOR = str(files("openapi_generator_cli") / "openapi-generator.jar")
@@ -38,12 +39,6 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
     return result.stdout
 
 
-def block(language: str) -> str:
-    """Returns the only `language` code block in generated-clients.md."""
-    [text] = code_blocks(PAGE, language)
-    return text
-
-
 def generate(language: str, folder: Path) -> None:
     """Runs the manual's generator command, skipping documentation and tests to save time."""
     [words] = re.findall(rf"^openapi-generator-cli (.* -g {language} .*)", PAGE, re.MULTILINE)
@@ -52,7 +47,7 @@ def generate(language: str, folder: Path) -> None:
 
 def build_go(folder: Path) -> list[list[str]]:
     """Builds the manual's Go example and `more.go`, and returns the commands to run them."""
-    (folder / "main.go").write_text(block("go"))
+    shutil.copy(EXAMPLES / "main.go", folder)
     run("go", "mod", "init", "example", cwd=folder)
     for program, source in ("main", folder / "main.go"), ("more", HERE / "more.go"):
         run("go", "build", "-o", program, source, cwd=folder, CGO_ENABLED="0")
@@ -61,7 +56,7 @@ def build_go(folder: Path) -> list[list[str]]:
 
 def build_java(folder: Path) -> list[list[str]]:
     """Builds the manual's Java example and `More.java`, and returns the commands to run them."""
-    (folder / "Main.java").write_text(block("java"))
+    shutil.copy(EXAMPLES / "Main.java", folder)
     # The generator's jar provides all of the client's dependencies except the `Generated`
     # annotation, so define that annotation here.
     (folder / "Generated.java").write_text(
@@ -109,7 +104,7 @@ def test_generated_client_compiles_and_calls_the_api_over_tls(
 
     started_ms = time.time() * 1000
     output = run(*main, cwd=tmp_path, **settings)
-    assert normalize(output) == normalize(block("text"))
+    assert normalize(output) == normalize((HERE / "output.txt").read_text())
     # Compare times with a tolerance, because the cluster's clock may be a second off the test's.
     for reset_ms in re.findall(r"\b\d{13}\b", output):
         assert started_ms - 1000 <= int(reset_ms) - 60_000 <= time.time() * 1000 + 1000

@@ -1,4 +1,4 @@
-"""Tests the Dockerfile and the Compose file with the commands of docs/operations/package.md#containers.
+"""Tests the Dockerfile and the Compose file with the commands of docs/operations/package.md.
 
 The test runs a real Docker daemon. No registry is reachable, so a locally built Debian image
 replaces both base images. The Dockerfile's build stage copies the binary under test instead of
@@ -86,7 +86,7 @@ def replace_compiler(clone: Path) -> None:
 
 @pytest.mark.usefixtures("engine")
 def test_docker_image_builds_and_compose_runs_a_cluster(tmp_path: Path) -> None:
-    page = Page("docs/operations/package.md#containers", tmp_path)
+    page = Page("docs/operations/package.md", tmp_path)
     create_base_images(tmp_path)
     replace_compiler(tmp_path)
 

@@ -78,14 +78,14 @@ def installed() -> Iterator[InstalledCluster]:
     All tests share this cluster, so a test that stops a node must restart it."""
     with installed_cluster(3) as cluster:
         imported = cluster.run("policy", "import", CLUSTER / "envoy/limits.yaml")
-        assert f"{imported}\n" in code_blocks((GUIDE / "envoy.md").read_text(), "text")
+        assert f"{imported}\n" in code_blocks((GUIDE / "proxies.md").read_text(), "text")
         yield cluster
 
 
 @pytest.fixture(scope="session")
 def setup(installed: InstalledCluster, application: str) -> Setup:
     """Creates an API token as the manual describes, and returns the proxies' settings."""
-    pages = "".join((GUIDE / example.page).read_text() for example in EXAMPLES.values())
+    pages = (GUIDE / "proxies.md").read_text()
     (command,) = set(code_spans(pages, "tallykeep tokens create "))
     return Setup(
         installed.ca, installed.run(*command.split()[1:]), list_hosts(installed), application

@@ -60,7 +60,7 @@ class Example:
     fail_open: tuple[str, str]
     # The `type` field of the rate limit checks that the proxy sends.
     type: str
-    page: str = "proxies.md"
+    section: str = "proxies.md"
     limit: int = 5
     # Whether the proxy adds X-RateLimit-* headers to allowed responses as well as to denials.
     shows_remaining: bool = True
@@ -95,7 +95,7 @@ EXAMPLES = {
         denial_body=b"",
         fail_open=("failure_mode_deny: true", "failure_mode_deny: false"),
         type="web/masked_remote_address",
-        page="envoy.md",
+        section="proxies.md#envoy",
         limit=100,
     ),
 }

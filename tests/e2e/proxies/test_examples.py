@@ -23,7 +23,7 @@ def test_command_in_the_proxy_guide_shows_the_request_count(
 ) -> None:
     source = next(SOURCES)
     assert send_request(proxy.address, source=source).status == 200
-    command = find_command(f"guide/{proxy.example.page}", "objects limiter").replace("\\\n", "")
+    command = find_command(f"guide/{proxy.example.section}", "objects limiter").replace("\\\n", "")
     command = command.replace("nginx", proxy.example.type).replace("192.0.2.1", source)
     assert re.search(r"/1m +1 ", installed.run(*command.split()[1:]))
 

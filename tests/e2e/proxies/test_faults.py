@@ -99,7 +99,7 @@ def test_proxy_logs_the_cause_of_a_configuration_error(
     nginx, caddy, envoy = CAUSES[mistake]
     uses_nginx = NGINX in example.commands
     cause = nginx if uses_nginx else caddy if example is EXAMPLES["caddy"] else envoy
-    assert f"`{cause}`" in (GUIDE / example.page).read_text()
+    assert f"`{cause}`" in (GUIDE / "proxies.md").read_text()
     with running(example, setup, *(WITHOUT_TLS if mistake == "plain" else [])) as wrong:
         # nginx treats an untrusted certificate as an outage.
         expected = [503 if uses_nginx and mistake == "ca" else 500] * 6
@@ -195,7 +195,7 @@ def test_proxy_forwards_requests_during_a_cluster_outage_only_if_set_to_fail_ope
     try:
         for proxy in proxies.values():
             assert not is_forwarded(proxy), proxy.example.type
-            assert f"`{proxy.example.fail_open[1]}`" in (GUIDE / proxy.example.page).read_text()
+            assert f"`{proxy.example.fail_open[1]}`" in (GUIDE / "proxies.md").read_text()
             with running(proxy.example, setup, proxy.example.fail_open) as changed:
                 assert is_forwarded(changed)
     finally:

@@ -1,4 +1,4 @@
-"""Tests forwarding audit entries through rsyslog, configured as in docs/guide/feed.md#send-the-log-to-a-siem."""
+"""Tests forwarding audit entries through rsyslog, configured as in docs/guide/feed.md."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tallykeep_testing.markdown import code_blocks, code_spans
 from tallykeep_testing.wait import wait_for
 
 RECIPE = ROOT / "cluster/rsyslog"
-PAGE = ROOT / "docs/guide/feed.md#send-the-log-to-a-siem"
+PAGE = ROOT / "docs/guide/feed.md"
 
 
 @contextmanager

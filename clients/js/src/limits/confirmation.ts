@@ -1,4 +1,4 @@
-/** Extends reservations, and confirms a queued job's reservation before each run (docs/guide/model-tokens.md#bill-a-queued-job-once). */
+/** Extends reservations, and confirms a queued job's reservation before each run (docs/guide/model-tokens.md). */
 
 import { expectField, hasCode, isUndecided, parseReply, type Reply, ReservationError } from "../error.js";
 import type { BindingRoute } from "../transport/cluster.js";

@@ -1,4 +1,4 @@
-"""Confirms the reservation of a queued job before each run (docs/guide/model-tokens.md#bill-a-queued-job-once)."""
+"""Confirms the reservation of a queued job before each run (docs/guide/model-tokens.md)."""
 
 from dataclasses import replace
 

@@ -4,12 +4,10 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::fake::dead_endpoint;
 use crate::nodes::{Cluster, find_profile_directory};
 
 /// The names of the examples, in the order in which the pages show them.
-const EXAMPLES: [&str; 7] =
-    ["start", "start", "fallback", "several_limits", "reservation", "audit_log", "errors"];
+const EXAMPLES: [&str; 4] = ["start", "start", "reservation", "audit_log"];
 
 /// Returns the README and the manual's page. They are read at run time, because the published crate has no manual.
 fn read_pages() -> String {
@@ -62,12 +60,8 @@ async fn code_samples_print_the_documented_output() {
     // A second run of the quick start would continue the count of the first.
     runs.dedup();
     for ((_, output), example) in runs {
-        let url = match example {
-            "fallback" | "errors" => dead_endpoint().await.replace("http:", "tallykeep:"),
-            _ => cluster.url.clone(),
-        };
         let result = Command::new(program(example))
-            .env("TALLYKEEP_URL", url)
+            .env("TALLYKEEP_URL", &cluster.url)
             .stdin(Stdio::null())
             .output()
             .unwrap();
