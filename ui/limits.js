@@ -74,17 +74,10 @@ function describeChange(change) {
 export const describePlan = ({ limits }) =>
   Object.entries(limits).map(([key, one]) => `${key}: ${describeChange(one)}`);
 
-/** Returns an identifier's overrides without the caps, which the node repeats in them. */
-export function readOverrides({ overrides = {}, caps = {} }) {
-  const isSet = ([field, value]) => value !== null && field !== "expiresTime";
-  const entries = Object.entries(overrides).map(([key, one]) => [key, key in caps ? { ...one, overage: null } : one]);
-  return Object.fromEntries(entries.filter(([, change]) => Object.entries(change).some(isSet)));
-}
-
 /** Lists the terms that are set, each with its title, its value in words, and the request fields that remove it. */
 export function listTerms(terms) {
   const { plan, pendingPlan: next, caps = {}, block, billingPeriod } = terms;
-  const overrides = readOverrides(terms);
+  const overrides = terms.overrides ?? {};
   const until = ({ expiresTime }) => (expiresTime ? `until ${utcSecond(expiresTime)}` : "until removed");
   const isSoft = (key) => terms.limits?.some((limit) => limit.soft && toLimitKey(limit) === key) ?? null;
   const term = (name, title, text) => ({ title, text, removal: { remove: [name] } });

@@ -232,8 +232,6 @@ fn build_route_table() -> Vec<Entry> {
             .openapi_doc("objects", "List the objects of a binding", |it| it.response_body::<api::Objects>()),
         get("/admin/objects/{object}", READ_OR_ADMIN, inspect::show_object).mark_audit_read()
             .openapi_doc("object", "Show the contents of an object", |it| it.response_body::<api::ObjectDetails>()),
-        get("/admin/limiters/top", READ_OR_ADMIN, denials::list_most_denied).mark_node_local()
-            .openapi_doc("topLimiters", "List the limiters that deny the most requests on this node", operations::describe_top_limiters),
         get("/admin/limiters/{object}", READ_OR_ADMIN, limiters::show).object_class(RateLimiter)
             .openapi_doc("limiter", "Show a limiter, without counting a request", |it| it.response_body::<api::Limiter>()),
         get("/admin/activity", READ_OR_ADMIN, denials::show_activity).mark_node_local()

@@ -86,7 +86,7 @@ pub const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub const OBJECTS_LIMIT_MAX: usize = 1000;
 /// Maximum number of periods in a page of `/usage`.
 pub const USAGE_LIMIT_MAX: usize = 1000;
-/// Maximum `limit` of `/admin/limiters/top` and `/admin/activity`.
+/// Maximum `limit` of `/admin/activity`.
 pub const TOP_LIMIT_MAX: usize = 100;
 /// The default `limit` of these routes.
 pub const TOP_LIMIT_DEFAULT: usize = 20;

@@ -235,7 +235,7 @@ pub struct Terms {
     pub plan: Option<String>,
     /// The change of plan that has not taken effect yet, if any.
     pub pending_plan: Option<PendingPlan>,
-    /// The changes that apply on top of the plan, by limit name. A response repeats each of `caps` here, as `overage`.
+    /// The changes that apply on top of the plan, by limit name.
     pub overrides: LimitChanges,
     /// The identifier's own spending caps, by limit name; omitted if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -334,7 +334,7 @@ impl Terms {
         self
     }
 
-    /// Repeats each cap as the `overage` of an override, as responses and the usage log show it. A cap
+    /// Repeats each cap as the `overage` of an override, as the usage log shows it. A cap
     /// is not repeated in an override that has another expiry, because writing that override back would change the cap's.
     #[must_use]
     pub fn with_caps_in_overrides(mut self) -> Self {

@@ -217,15 +217,6 @@ async fn top_command_sums_the_denial_counts_of_all_nodes() {
     let batch = json!({"checks": [item, item, item]}).to_string();
     assert_eq!(api.post(2, "/check/batch", batch).await.status, 200);
     api.post(2, "/check", typed_check_body("fine", None, 5)).await.assert_allowed(5, 4);
-    for node in api.ids() {
-        let top = api.get_json(node, "/admin/limiters/top?binding=RATE_LIMITER").await;
-        assert_eq!(top["node"], node);
-        let first = &top["limiters"][0];
-        assert_eq!((&first["name"], &first["identifier"]), (&json!("wix:often"), &json!("often")));
-        assert_eq!((&first["denied"], &first["deniedMin"]), (&json!(node * 2), &json!(node * 2)));
-        let others = usize::from(node == 2);
-        assert_eq!(top["limiters"].as_array().expect("limiters").len(), 1 + others, "{top}");
-    }
     let (code, stdout, stderr) = run(&["objects", "top", "--endpoint", api.url(1)]).output().await;
     assert_eq!((code, stderr.as_str()), (Some(0), ""));
     let lines: Vec<_> = stdout.lines().skip(1).collect();

@@ -7,7 +7,7 @@ import { field, h, select, textInput, timeInput } from "../dom.js";
 import { escapeText, formatCount } from "../format.js";
 import { inputError, readName, readTime } from "../input.js";
 import { sessionSignal } from "../lifetime.js";
-import { listTerms, parseLimit, readOverrides } from "../limits.js";
+import { listTerms, parseLimit } from "../limits.js";
 import { capField, changeFields, limitEditor, readCap, readChange, readLimits } from "./limit-editor.js";
 
 /** Returns the path of a policy, or of something below it, without the binding. */
@@ -178,7 +178,7 @@ export function confirmUnblock(rule) {
 /** Opens the dialog that sets one term of the identifier on a customer's card. */
 export function setTerm({ rule, policy: { plans }, limiter }) {
   const limits = limiter.limits.filter(({ limit }) => limit !== null).map(parseLimit);
-  const overrides = limits.map((limit) => overrideForm(limit, readOverrides(rule)[limit.key] ?? {}));
+  const overrides = limits.map((limit) => overrideForm(limit, rule.overrides?.[limit.key] ?? {}));
   const caps = limits.filter(({ metered }) => metered).map((limit) => capForm(limit, rule.caps?.[limit.key]));
   const forms = [
     plans.length > 0 ? planForms(rule, plans) : [],

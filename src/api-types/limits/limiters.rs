@@ -686,21 +686,6 @@ pub struct Denial {
     pub remaining: u64,
 }
 
-/// The limiters that denied the most requests, as counted by one node.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(example = json!({"node": 1, "sinceTime": 1_795_441_800_000_u64, "limiters": [{
-    "binding": "RATE_LIMITER", "name": "wix:192.168.1.1", "id": crate::cluster::objects::EXAMPLE_ID,
-    "identifier": "192.168.1.1", "denied": 1200, "deniedMin": 1180}]}))]
-pub struct TopLimiters {
-    /// The node's id; null if the counts of several nodes are added up.
-    pub node: Option<u64>,
-    /// The time since which denials are counted, in ms since the Unix epoch.
-    pub since_time: u64,
-    /// The limiters, with the most denials first.
-    pub limiters: Vec<TopLimiter>,
-}
-
 /// A limiter that has denied requests.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -748,10 +733,6 @@ pub struct Activity {
     pub nodes: Vec<NodeChecks>,
     /// The nodes whose checks and denials are missing. The response is complete only if this list is empty.
     pub missing_nodes: Vec<u64>,
-    /// Always false.
-    // SINCE_0_6: The command of 0.5 requires the field.
-    #[serde(default)]
-    pub upgrading: bool,
     /// The time since which the denials in `limiters` are counted, in ms since the Unix epoch.
     pub since_time: u64,
     /// The limiters, with the most denials first. Each node contributes its first 100.

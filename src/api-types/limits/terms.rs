@@ -55,9 +55,9 @@ pub struct IdentifierTerms {
 }
 
 impl IdentifierTerms {
-    /// Lists each cap both in `caps` and in `overrides`, whichever way it is stored.
+    /// Lists each cap in `caps`, whichever way it is stored.
     pub fn new(identifier: String, terms: Terms) -> Self {
-        Self { identifier, terms: terms.with_separate_caps().with_caps_in_overrides() }
+        Self { identifier, terms: terms.with_separate_caps() }
     }
 }
 

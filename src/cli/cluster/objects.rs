@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use tallykeep_api_types as api;
 use tallykeep_api_types::{
-    Activity, Binding, Bindings, Limiter, ObjectDetails, Objects, Row, TopLimiter, TopLimiters,
+    Activity, Binding, Bindings, Limiter, ObjectDetails, Objects, Row, TopLimiter,
 };
 use tallykeep_client::{Client, Request, Response};
 use tallykeep_primitives::bounds::{OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
@@ -236,10 +236,9 @@ impl Context {
         for node in missing_nodes {
             errln!("tallykeep: node {node} did not respond, so its denials are missing");
         }
-        let top = TopLimiters { node: None, since_time, limiters };
         let text = match self.as_json {
-            true => to_json(&top) + "\n",
-            false => format_top_limiters(top.since_time, &top.limiters),
+            true => to_json(&serde_json::json!({"sinceTime": since_time, "limiters": limiters})) + "\n",
+            false => format_top_limiters(since_time, &limiters),
         };
         terminal::print(text.as_bytes())?;
         Ok(())

@@ -291,8 +291,6 @@ fn to_row(IdentifierTerms { identifier, terms }: IdentifierTerms) -> [String; 2]
 
 /// Returns the kind and the value of each term that is set.
 fn describe_terms(terms: &Terms) -> Vec<(&'static str, String)> {
-    // The response repeats each cap in `overrides`.
-    let terms = terms.clone().with_separate_caps();
     let until = |expires_ms: Option<u64>| {
         format!("until {}", expires_ms.map_or("removed".to_owned(), time::format_millis))
     };

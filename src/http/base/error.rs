@@ -208,8 +208,6 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
     match rejection {
         Rejection::ClockDiffers => Code::ClockDiffers.into(),
         Rejection::CostExceedsLimit => Code::CostExceedsLimit.into(),
-        // Only command versions that no node serves have this ceiling.
-        Rejection::TermsFull => Code::NotYetSupported.into(),
         Rejection::PlanInUse => Code::PlanInUse.into(),
         Rejection::PlansFull => full(Code::PlansFull, PLANS_MAX as u64, "plans of this policy"),
         Rejection::UnknownPlan => Code::UnknownPlan.into(),
@@ -261,8 +259,8 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Error {
             Code::TooManyLimits,
             format!("an identifier can be counted under at most {COUNTS_MAX} limits at a time"),
         ),
-        Rejection::Misplaced => {
-            Error::internal("a command was proposed in the wrong kind of group")
+        Rejection::Misplaced | Rejection::TermsFull => {
+            Error::internal(format!("no request can be rejected as {rejection:?}"))
         }
         Rejection::MeteredPolicy => Code::MeteredPolicy.into(),
         Rejection::NotCancellable => Code::NotCancellable.into(),

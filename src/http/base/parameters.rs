@@ -239,7 +239,7 @@ parameters! {
         r#type: Option<Name>,
     }
 
-    /// The parameters of `GET /admin/limiters/top` and `GET /admin/activity`.
+    /// The parameters of `GET /admin/activity`.
     struct TopParameters {
         /// Only limiters of this binding.
         binding: Option<String>,

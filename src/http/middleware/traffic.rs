@@ -312,7 +312,7 @@ mod tests {
         for (path, expected) in [
             ("/admin/members", "/admin/members"),
             ("/admin/objects/B/name/secret", "/admin/objects"),
-            ("/admin/limiters/top", "/admin/limiters"),
+            ("/admin/limiters/B/name/secret", "/admin/limiters"),
             ("/admin/secret", "other"),
             ("/check", "/check"),
         ] {

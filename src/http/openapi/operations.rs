@@ -179,12 +179,6 @@ pub(crate) fn describe_grants(operation: Operation<'_>) -> Operation<'_> {
         .text_response("text/csv", "All grants of the list, with a header line.")
 }
 
-pub(crate) fn describe_top_limiters(operation: Operation<'_>) -> Operation<'_> {
-    operation
-        .description("Covers the last five to ten minutes. Each node has its own counts, which `/admin/activity` adds up.")
-        .response_body::<api::TopLimiters>()
-}
-
 pub(crate) fn describe_tail(operation: Operation<'_>) -> Operation<'_> {
     operation
         .description(

@@ -94,12 +94,7 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
     let times = (filter.start_ms, filter.end_ms, filter.order);
     let grouping = grouping.map(Grouping::name);
     let contains = (&filter.contains, filter.ignores_case);
-    let query = (location, times, texts, details, contains, grouping);
-    // The previous release computes the same fingerprints, so that its cursors survive an upgrade.
-    match excluded_details.is_empty() {
-        true => opaque::fingerprint(&query),
-        false => opaque::fingerprint(&(query, excluded_details)),
-    }
+    opaque::fingerprint(&(location, times, texts, details, excluded_details, contains, grouping))
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@ async fn summarize(api: &Api, node: u64) -> Value {
     json!({
         "nodes": select("nodes", &["node", "allowed", "denied"]),
         "missing": body["missingNodes"],
-        "upgrading": body["upgrading"],
         "limiters": select("limiters", &["identifier", "denied"]),
     })
 }
@@ -45,7 +44,7 @@ async fn every_node_counts_all_kinds_of_checks_on_all_reachable_nodes() {
     }
     for node in api.ids() {
         let expected = json!({"nodes": [[1, 2, 2], [2, 4, 4], [3, 1, 1]], "missing": [],
-            "upgrading": false, "limiters": [["closed", 7]]});
+            "limiters": [["closed", 7]]});
         assert_eq!(summarize(&api, node).await, expected);
     }
 
@@ -54,7 +53,7 @@ async fn every_node_counts_all_kinds_of_checks_on_all_reachable_nodes() {
     };
     let first_start = read_start().await;
     cluster.kill(3);
-    let expected = json!({"nodes": [[1, 2, 2], [2, 4, 4]], "missing": [3], "upgrading": false,
+    let expected = json!({"nodes": [[1, 2, 2], [2, 4, 4]], "missing": [3],
         "limiters": [["closed", 6]]});
     assert_eq!(summarize(&api, 1).await, expected);
     let (code, stdout, stderr) = run(&["objects", "top", "--endpoint", api.url(1)]).output().await;

@@ -159,9 +159,7 @@ async fn customers_cap_and_allowance_are_changed_independently() {
         let terms = cluster.api().get_json(1, "/terms?type=api&identifier=u").await;
         let own_cap = json!((cap != 20).then_some(cap));
         assert_eq!(terms["caps"]["tokens"]["overage"], own_cap, "{command}");
-        // A program may write the override back, which must not give its expiry to the cap.
-        let repeated = if command.contains("--expires-in") { json!(null) } else { own_cap };
-        assert_eq!(terms["overrides"]["tokens"]["overage"], repeated, "{command}");
+        assert_eq!(terms["overrides"]["tokens"]["overage"], json!(null), "{command}");
     }
 
     cluster.command_ok("terms override api u tokens=overage=5").await;

@@ -103,7 +103,7 @@ export interface Terms extends Record<"type" | "identifier", string> {
   plan: string | null;
   pendingPlan: { plan: string | null; time: number; atPeriodEnd: boolean } | null;
   overrides: Record<string, Nullable<LimitChange & { expiresTime: number }>>;
-  /** The identifier's own spending caps, by limit name. `overrides` repeats each `overage`. */
+  /** The identifier's own spending caps, by limit name. */
   caps?: Record<string, { overage: number | "unlimited"; expiresTime: number | null }>;
   block: { expiresTime: number | null } | null;
   billingPeriod: BillingPeriod | null;

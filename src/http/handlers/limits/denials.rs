@@ -1,4 +1,4 @@
-//! `/admin/denials`, `/admin/activity` and `/admin/limiters/top`: how many checks were denied, whose, and why.
+//! `/admin/denials` and `/admin/activity`: how many checks were denied, whose, and why.
 //!
 //! Only the node that sent a denial knows it until it stores its sums, so a view of the cluster must also ask all nodes.
 
@@ -55,14 +55,6 @@ pub(crate) async fn store_all(api: &Api) {
     tokio::join!(peers, store_denials(&api.monitored));
 }
 
-/// `GET /admin/limiters/top`: lists the limiters with the most denials on this node. The counts are approximate.
-pub(crate) async fn list_most_denied(State(api): ApiState, query: TopParameters) -> HttpResult {
-    let (namespace, limit) = resolve_ranking(&api, query)?;
-    let (since_time, top) = api.proposer.top_denied(namespace, limit);
-    let limiters = top.into_iter().filter_map(|one| to_api_limiter(&api, one)).collect();
-    Ok(json_response(&api::TopLimiters { node: Some(api.cluster.id()), since_time, limiters }))
-}
-
 /// `GET /admin/activity`: counts the checks of each reachable node, and lists the limiters with the most denials on
 /// all of them together.
 pub(crate) async fn show_activity(State(api): ApiState, query: TopParameters) -> HttpResult {
@@ -84,7 +76,6 @@ pub(crate) async fn show_activity(State(api): ApiState, query: TopParameters) ->
     Ok(json_response(&api::Activity {
         nodes,
         missing_nodes,
-        upgrading: false,
         since_time,
         limiters,
     }))
