@@ -14,7 +14,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from faults import corruption, data_directory, disk, lasting, partition, process, settings, standby
+from faults import disk, lasting, partition, process, settings, standby
 from faults.base import Fault
 from harness import preload, results
 from harness.cluster import Cluster
@@ -26,7 +26,7 @@ from tallykeep_testing.run import execute, save, say
 
 FAULTS = {
     fault.name: fault
-    for module in (process, partition, lasting, disk, corruption, data_directory, settings, standby)
+    for module in (process, partition, lasting, disk, settings, standby)
     for fault in vars(module).values()
     if isinstance(fault, type) and issubclass(fault, Fault) and fault.name
 }

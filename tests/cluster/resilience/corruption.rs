@@ -6,11 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::resilience::directories::copy;
-use crate::support::{Setup, TestCluster, run, test_seed, wait_until};
+use crate::support::{Load, Setup, TestCluster, run, test_seed, wait_until};
 
 const ENTRIES: usize = 500;
 const QUARANTINED: &str = r#"finding="data_quarantined",severity="warning"} 1"#;
@@ -40,14 +41,15 @@ async fn export(cluster: &TestCluster, node: u64) -> String {
     export.text()
 }
 
+fn list_files(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { list_files(&path) } else { vec![path] }).collect()
+}
+
 /// The largest file under `dir` whose name contains `part`.
 fn find_largest_file(dir: &Path, part: &str) -> PathBuf {
-    fn files(dir: &Path) -> Vec<PathBuf> {
-        let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
-    }
     let is_named = |path: &PathBuf| path.file_name().unwrap().to_str().unwrap().contains(part);
-    let named = files(dir).into_iter().filter(is_named);
+    let named = list_files(dir).into_iter().filter(is_named);
     let largest = named.max_by_key(|path| path.metadata().map_or(0, |found| found.len()));
     largest.unwrap_or_else(|| panic!("no {part} in {}", dir.display()))
 }
@@ -65,17 +67,26 @@ fn flip_bit(path: &Path) {
     flip_bit_at(path, path.metadata().unwrap().len() / 3);
 }
 
+fn truncate_at(path: &Path, offset: u64) {
+    fs::File::options().write(true).open(path).unwrap().set_len(offset).unwrap();
+}
+
 fn truncate_to_half(path: &Path) {
-    let file = fs::File::options().write(true).open(path).unwrap();
-    file.set_len(file.metadata().unwrap().len() / 2).unwrap();
+    truncate_at(path, path.metadata().unwrap().len() / 2);
+}
+
+fn zero_from(path: &Path, offset: u64) {
+    let size_bytes = path.metadata().unwrap().len();
+    truncate_at(path, offset);
+    truncate_at(path, size_bytes);
 }
 
 fn remove(path: &Path) {
     fs::remove_file(path).unwrap();
 }
 
-/// Flips a bit where `text` occurs in a write-ahead log.
-fn flip_bit_in_wal(data: &Path, text: &str) {
+/// Returns the write-ahead log in which `text` occurs, and the offset of `text`.
+fn find_in_wal(data: &Path, text: &str) -> (PathBuf, u64) {
     let mut paths = fs::read_dir(data.join("log")).unwrap().map(|entry| entry.unwrap().path());
     let found = paths.find_map(|path| {
         path.extension().filter(|extension| *extension == "log")?;
@@ -83,7 +94,12 @@ fn flip_bit_in_wal(data: &Path, text: &str) {
             fs::read(&path).unwrap().windows(text.len()).position(|it| it == text.as_bytes())?;
         Some((path, offset as u64))
     });
-    let (path, offset) = found.expect("a write-ahead log has the text");
+    found.expect("a write-ahead log has the text")
+}
+
+/// Flips a bit where `text` occurs in a write-ahead log.
+fn flip_bit_in_wal(data: &Path, text: &str) {
+    let (path, offset) = find_in_wal(data, text);
     flip_bit_at(&path, offset);
 }
 
@@ -176,6 +192,174 @@ async fn node_rebuilds_itself_after_any_kind_of_file_is_corrupted() {
         assert_eq!(export(&cluster, node).await, expected);
     }
     cluster.assert_equal_state().await;
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Role {
+    Leader,
+    Follower,
+}
+
+/// Starts a load, and kills a follower. Returns the load, a running node that has `role`, and the killed node.
+async fn start_load_and_kill_follower(cluster: &mut TestCluster, role: Role) -> (Load, u64, u64) {
+    let leader = cluster.leader().await;
+    let (follower, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let load = Load::start(cluster.api(), &cluster.ids(), 3);
+    load.progress(100).await;
+    cluster.kill(lagging);
+    match role {
+        Role::Leader => (load, leader, lagging),
+        Role::Follower => (load, follower, lagging),
+    }
+}
+
+/// Asserts that all nodes reach the same state, that it agrees with every response to `load`, and that no node but
+/// `corrupted` has quarantined its data.
+async fn assert_corruption_contained(mut cluster: TestCluster, load: Load, corrupted: u64) {
+    cluster.wait_ready().await;
+    load.progress(100).await;
+    let record = load.stop().await;
+    cluster.assert_equal_state().await;
+    // The node could still find the corruption, and would then fail the requests below.
+    cluster.kill(corrupted);
+    let leader = cluster.leader().await;
+    cluster.wait_ready().await;
+    record.verify(cluster.api(), leader, false).await;
+    assert_eq!(export(&cluster, leader).await.lines().count(), ENTRIES);
+    for node in cluster.active() {
+        assert!(!cluster.data(node).join("quarantine").exists(), "node {node}");
+    }
+}
+
+/// Waits until `node` has purged every entry that is now in its Raft log, or has found corruption.
+async fn wait_purged_or_corrupt(cluster: &TestCluster, node: u64) {
+    let mut last_index = None;
+    wait_until(&format!("node {node} purges its log"), async || {
+        if cluster.log(node).contains("this node's data is corrupt") {
+            return Ok(());
+        }
+        let response = cluster.api().try_get(node, "/metrics").await;
+        let metrics = response.map_err(|error| error.to_string())?.text();
+        let read = |prefix: &str| {
+            let value = metrics.lines().find_map(|line| line.strip_prefix(prefix));
+            value.and_then(|value| value.parse::<u64>().ok()).ok_or(format!("no {prefix}"))
+        };
+        let last = *last_index.get_or_insert(read("tallykeep_raft_last_log_index ")?);
+        let purged = read("tallykeep_raft_purged_index ")?;
+        if purged > last { Ok(()) } else { Err(format!("{purged} of {last}")) }
+    })
+    .await;
+}
+
+/// Flips a random bit in each kind of file of a running node, while another node needs a snapshot. The corrupted node
+/// need not rebuild itself, because it may replace the bytes before it reads them.
+async fn corrupt_running_node(role: Role) {
+    let mut random = StdRng::seed_from_u64(test_seed());
+    for (part, kind) in [
+        ("state", Some("sst")),
+        ("state", Some("MANIFEST")),
+        ("state", Some("CURRENT")),
+        ("log", Some("sst")),
+        ("log", Some("MANIFEST")),
+        ("log", Some("CURRENT")),
+        ("snapshots", None),
+    ] {
+        let mut cluster = start_with_entries(Setup::with("snapshot_log_bytes = 65536")).await;
+        let (load, node, lagging) = start_load_and_kill_follower(&mut cluster, role).await;
+        wait_purged_or_corrupt(&cluster, node).await;
+        let is_candidate = |path: &PathBuf| {
+            let name = path.file_name().unwrap().to_str().unwrap();
+            kind.is_none_or(|kind| name.split(['.', '-']).any(|word| word == kind))
+                && path.metadata().unwrap().len() > 0
+        };
+        wait_until(&format!("a file in {part} is corrupted"), async || {
+            // A paused node cannot replace the chosen file.
+            cluster.pause(node);
+            let mut files = list_files(&cluster.data(node).join(part));
+            files.retain(is_candidate);
+            files.sort();
+            let chosen = files.choose(&mut random);
+            if let Some(path) = chosen {
+                let offset = random.random_range(0..path.metadata().unwrap().len());
+                println!("byte {offset} of {}", path.display());
+                flip_bit_at(path, offset);
+            }
+            cluster.resume(node);
+            if chosen.is_some() { Ok(()) } else { Err(format!("no file of the kind {kind:?}")) }
+        })
+        .await;
+        if part == "state" {
+            // The next snapshot is built from the corrupt file, which gives the corruption a chance to spread.
+            wait_purged_or_corrupt(&cluster, node).await;
+        }
+        cluster.restart(lagging);
+        for other in cluster.ids().into_iter().filter(|id| *id != node) {
+            cluster.wait_ready_one(other).await;
+        }
+        // A node reads some of its files only at startup.
+        cluster.kill(node);
+        cluster.restart(node);
+        assert_corruption_contained(cluster, load, node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corruption_of_a_running_leader_does_not_spread_to_a_lagging_node() {
+    corrupt_running_node(Role::Leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corruption_of_a_running_follower_does_not_spread_to_a_lagging_node() {
+    corrupt_running_node(Role::Follower).await;
+}
+
+/// A node that continued without the damaged records could help to elect a leader that lacks acknowledged entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn killed_node_rebuilds_itself_if_synced_records_of_its_write_ahead_log_are_damaged() {
+    let mut random = StdRng::seed_from_u64(test_seed());
+    for role in [Role::Leader, Role::Follower] {
+        for damage in ["flipped", "truncated", "zeroed"] {
+            println!("{role:?}, {damage}");
+            let mut cluster = start_with_entries(Setup::default()).await;
+            let (load, node, lagging) = start_load_and_kill_follower(&mut cluster, role).await;
+            // Only two nodes run, so both have synced this entry once it is acknowledged.
+            let entry = json!({"type": "t", "action": "the newest"});
+            cluster.api().log(node, entry.to_string()).await;
+            cluster.kill(node);
+            let (path, offset) = find_in_wal(&cluster.data(node), "the newest");
+            match damage {
+                "flipped" => flip_bit_at(&path, random.random_range(0..=offset)),
+                "truncated" => truncate_at(&path, offset),
+                _ => zero_from(&path, offset),
+            }
+            cluster.restart(node);
+            cluster.restart(lagging);
+            wait_rebuilt(&mut cluster, node).await;
+            assert_eq!(cluster.api().query(node, &json!({"type": "t"})).await["count"], 1);
+            assert_corruption_contained(cluster, load, node).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn torn_write_is_not_mistaken_for_corruption() {
+    let mut cluster = start_with_entries(Setup::single("")).await;
+    let (expected, marker) = (export(&cluster, 1).await, cluster.data(1).join("log/SYNCED"));
+    for action in ["truncated", "zeroed"] {
+        let synced = fs::read(&marker).unwrap();
+        cluster.api().log(1, json!({"type": "kept", "action": action}).to_string()).await;
+        cluster.kill(1);
+        // With the earlier marker, the files are as if the power had failed before the entry was synced.
+        fs::write(&marker, synced).unwrap();
+        let (path, offset) = find_in_wal(&cluster.data(1), action);
+        match action {
+            "truncated" => truncate_at(&path, offset),
+            _ => zero_from(&path, offset),
+        }
+        cluster.start_node(1).await;
+        assert_eq!(export(&cluster, 1).await, expected, "{action}");
+    }
+    assert!(!cluster.log(1).contains("is corrupt"));
 }
 
 /// RocksDB may accept a truncated `MANIFEST`, and open an earlier state. The node must then replay its log, or rebuild
@@ -373,11 +557,14 @@ fn kept_entries<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str>
 }
 
 /// Nodes 1 and 2 commit an entry. Node 2's disk is then rolled back, and nodes 2 and 3 continue
-/// without that entry, so node 1 has diverged. `tests/simulation/scenarios/histories.rs` covers
-/// other causes of divergence.
+/// without that entry, so node 1 and the standby, node 4, have diverged.
+/// `tests/simulation/scenarios/histories.rs` covers other causes of divergence.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_node_quarantines_its_data_and_its_entries_can_be_salvaged() {
-    let mut cluster = TestCluster::start().await;
+    let mut cluster = TestCluster::start_as(Setup { spares: 1, ..Setup::default() }).await;
+    cluster.restart(4);
+    cluster.command_ok(&format!("members add {} --standby", cluster.new_node(4).join(" "))).await;
+    cluster.wait_ready().await;
     cluster.expect("a different history");
     // Tolerate errors that mention the audit log, because node 1's copy will differ from its peers'
     // copies.
@@ -390,6 +577,8 @@ async fn diverged_node_quarantines_its_data_and_its_entries_can_be_salvaged() {
     cluster.restart(2);
     cluster.wait_ready().await;
     let lost = api.log(1, entry("only on node 1")).await;
+    assert!(export(&cluster, 4).await.contains(&lost));
+    cluster.terminate(4).await;
     cluster.terminate(1).await;
     cluster.terminate(2).await;
     copy(&old, &cluster.data(2));
@@ -399,19 +588,21 @@ async fn diverged_node_quarantines_its_data_and_its_entries_can_be_salvaged() {
     api.log(3, entry("later")).await;
     let served = export(&cluster, 3).await;
 
-    cluster.restart(1);
-    wait_until("node 1 serves", async || {
-        let response = api.try_get(1, "/export?format=ndjson&type=kept").await;
-        let response = response.map_err(|error| error.to_string())?;
-        if response.status != 200 {
-            return Err(response.text());
-        }
-        assert_eq!(response.text(), served);
-        Ok(())
-    })
-    .await;
-    wait_response(&cluster, 1, "/metrics", 200, &[QUARANTINED]).await;
-    assert!(cluster.data(1).join("quarantine/1/DIVERGED").exists());
+    for node in [1, 4] {
+        cluster.restart(node);
+        wait_until(&format!("node {node} serves"), async || {
+            let response = api.try_get(node, "/export?format=ndjson&type=kept").await;
+            let response = response.map_err(|error| error.to_string())?;
+            if response.status != 200 {
+                return Err(response.text());
+            }
+            assert_eq!(response.text(), served);
+            Ok(())
+        })
+        .await;
+        wait_response(&cluster, node, "/metrics", 200, &[QUARANTINED]).await;
+        assert!(cluster.data(node).join("quarantine/1/DIVERGED").exists());
+    }
     let (code, printed, files) = salvage(&cluster, &cluster.data(1).join("quarantine/1")).await;
     let found = kept_entries(files.values());
     assert!(code == 0 && found.len() == 1 && found[0].contains(&lost), "{found:?} {printed}");

@@ -69,6 +69,7 @@ async fn node_refuses_to_start_unless_its_data_directory_is_complete_and_its_own
     let mut ids = vec![log(&cluster, 1, "first").await];
     for (damage, message) in [
         ("log lost", "log/ is missing"),
+        ("state lost", "state/ is missing"),
         ("state of node 3", "come from two data directories"),
         ("directory of node 3", "it belongs to node 3"),
     ] {
@@ -288,6 +289,50 @@ async fn restored_cluster_excludes_a_node_with_pre_restore_data() {
     assert_entries(&cluster, 2, &ids).await;
     let response = cluster.api().get(3, "/readyz").await;
     response.problem(503, "no_leader");
+    cluster.kill(3);
+    cluster.wipe(3);
+    cluster.start_node(3).await;
+    assert_entries(&cluster, 3, &ids).await;
+    cluster.assert_equal_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovered_cluster_excludes_a_node_with_pre_recovery_data() {
+    let mut cluster = TestCluster::start().await;
+    cluster.expect("has taken over with");
+    let mut ids = vec![log(&cluster, 1, "of the old cluster").await];
+    cluster.assert_equal_state().await;
+    cluster.kill_all();
+    let (old, data) = (cluster.dir().join("old"), cluster.data(3));
+    copy(&data, &old);
+    let config = cluster.config(1).to_str().expect("a path").to_owned();
+    run(&["recover", "--config", &config, "--unsafe-forget-others"]).succeeds().await;
+    cluster.start_node(1).await;
+    for id in [2, 3] {
+        cluster.wipe(id);
+        cluster.restart(id);
+        cluster.add_member(id, 1).await;
+    }
+    cluster.wait_ready().await;
+    ids.push(log(&cluster, 1, "of the new cluster").await);
+
+    // Nodes 2 and 3 are a majority of both clusters, so they must not elect a leader while node 1 is down.
+    cluster.kill(3);
+    cluster.kill(1);
+    copy(&old, &data);
+    cluster.restart(3);
+    wait_until("nodes 2 and 3 have rejected each other", async || {
+        // The message depends on which node connects first.
+        let (log, messages) =
+            (cluster.log(3), ["still has data from before", "has taken over with"]);
+        if messages.iter().any(|message| log.contains(message)) { Ok(()) } else { Err(log) }
+    })
+    .await;
+    cluster.restart(1);
+    cluster.wait_ready_one(1).await;
+    cluster.wait_ready_one(2).await;
+    assert_entries(&cluster, 2, &ids).await;
+    cluster.api().wait_status(3, "/readyz", 503).await;
     cluster.kill(3);
     cluster.wipe(3);
     cluster.start_node(3).await;

@@ -14,12 +14,10 @@ RETRY_S = 0.05
 FINISH_S = 30.0
 
 
-async def follow(network, type_, is_over, may_start_over):
+async def follow(network, type_, is_over):
     """Reads the audit entries of type `type_` from the change feed, and returns their ids.
 
-    The reader requests pages from the nodes in turn, until `is_over` is set and no entries remain.
-    If `may_start_over` is set, a 410 response (cursor rejected) makes the reader start again from
-    the beginning."""
+    The reader requests pages from the nodes in turn, until `is_over` is set and no entries remain."""
     ids, cursor, deadline = [], None, None
     with wire.Client(network) as client:
         for node in itertools.cycle(NODES):
@@ -35,8 +33,6 @@ async def follow(network, type_, is_over, may_start_over):
                 cursor = page["cursor"]
                 if deadline and not page["more"]:
                     return ids
-            elif status == 410 and may_start_over:
-                ids, cursor = [], None
             await asyncio.sleep(RETRY_S)
 
 

@@ -21,9 +21,6 @@ class Fault:
     needs = ()
     # If true, clients must see no errors, apart from a few cleanly closed connections.
     is_graceful = False
-    # If true, the fault may roll back the audit log. A rollback can invalidate change feed cursors,
-    # so the feed's reader is allowed to start over.
-    loses_entries = False
     # The nodes that must accept writes between `inject` and `heal`, because they belong to a
     # healthy, connected majority.
     healthy = ()
@@ -54,9 +51,6 @@ class Fault:
         """Undoes `prepare`, after the round has been checked."""
 
     # The following methods choose the nodes that a fault affects.
-
-    def shuffle_voters(self):
-        return self.random.sample(VOTERS, len(VOTERS))
 
     async def pick(self, role):
         """Returns the leader, a random follower, any voter or the standby, as `role` specifies."""

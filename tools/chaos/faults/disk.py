@@ -1,12 +1,9 @@
-"""Disk faults: a full disk, slow syncs, and corruption at the end of the write-ahead log."""
+"""Disk faults: a full disk, and slow syncs."""
 
 import asyncio
-import os
 import shutil
 
-from faults import wal
 from faults.base import Fault
-from faults.corruption import flip_bit
 from net import isolation
 from tallykeep_testing import Failure
 from tallykeep_testing.run import say
@@ -103,99 +100,3 @@ class DiskSlow(Fault):
 
     async def heal(self):
         self.cluster.preloads[self.node].delay_syncs(0)
-
-
-class LostTail(Fault):
-    name = "lost-tail"
-    description = (
-        "kill -9 of a node, and its log loses the last synced records, which the others still have"
-    )
-    duration_range_s = (0.0, 1.0)
-    target = "any"
-
-    async def inject(self):
-        self.cluster.kill(self.node)
-        # Wait until the other nodes store every acknowledged entry, so that the corruption cannot
-        # destroy the only copy.
-        await self.cluster.wait_replicated(*self.others(self.node))
-        path = wal.newest(self.cluster.data(self.node) / "log")
-        records = wal.records(path)
-        self.is_corrupt = bool(records)
-        if records:
-            self._corrupt(path, records)
-        else:
-            self.note("its log was empty, and nothing was corrupted")
-
-    def _corrupt(self, path, records):
-        """Truncates or zeroes the last few `records` of the write-ahead log at `path`."""
-        torn = min(len(records), self.random.randint(1, 5))
-        first = records[-torn]
-        # Cut inside the first of these records, as if nothing after that point had been written.
-        keep = self.random.randrange(first.offset, first.end)
-        method = self.random.choice(["truncated", "zeroed"])
-        if method == "truncated":
-            os.truncate(path, keep)
-        else:
-            with open(path, "r+b") as file:
-                file.seek(keep)
-                file.write(bytes(records[-1].end - keep))
-        say(
-            f"  node {self.node}: the last {records[-1].end - keep} bytes of {path.name} are {method},"
-            f" {torn} of {len(records)} records"
-        )
-
-    async def heal(self):
-        self.cluster.start(self.node)
-        await self.cluster.wait_ready(self.node)
-        await self.cluster.wait_caught_up(self.node)
-        self._check_recovery(has_rebuilt=self.cluster.remove_quarantined(self.node))
-
-    def _check_recovery(self, has_rebuilt):
-        self.note("the node has rebuilt itself" if has_rebuilt else "the node has kept its data")
-
-
-class TornTail(LostTail):
-    name = "torn-tail"
-    description = "kill -9 of a node in the middle of an unacknowledged write"
-
-    def _corrupt(self, path, records):
-        last, size = records[-1], path.stat().st_size
-        content = path.read_bytes()[last.offset : last.end]
-        # Simulate a torn write by appending a prefix of the last record.
-        written = min(self.random.randint(1, len(content) - 1), max(0, size - last.end))
-        with open(path, "r+b") as file:
-            file.seek(last.end)
-            file.write(content[:written])
-        say(
-            f"  node {self.node}: {written} of {len(content)} bytes of a further record are written"
-            f" to {path.name}"
-        )
-
-    def _check_recovery(self, has_rebuilt):
-        if has_rebuilt:
-            self.fail("a write that was never acknowledged was mistaken for corruption")
-
-
-class BitFlip(LostTail):
-    name = "bit-flip"
-    description = "kill -9 of a node, and a bit of its log flips; the node must detect it"
-
-    def _corrupt(self, path, records):
-        # Avoid the last record, where corruption is indistinguishable from a torn write.
-        record = self.random.choice(records[len(records) // 2 : -1] or records)
-        position = record.offset + record.header_bytes
-        position += self.random.randrange(max(1, record.payload_bytes))
-        bit = self.random.randrange(8)
-        with open(path, "r+b") as file:
-            flip_bit(file, position, bit)
-        following = sum(other.offset > record.offset for other in records)
-        say(
-            f"  node {self.node}: bit {bit} of byte {position} of {path.name} is flipped,"
-            f" {following} of {len(records)} records follow it"
-        )
-
-    def _check_recovery(self, has_rebuilt):
-        if self.is_corrupt and not has_rebuilt:
-            # The flipped bit destroyed acknowledged entries. A node that carries on without
-            # rebuilding its data could help to elect a leader that lacks those entries.
-            self.fail(f"node {self.node} did not detect the corruption of synced records")

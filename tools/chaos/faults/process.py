@@ -94,6 +94,29 @@ class RollingRestart(Fault):
             await asyncio.sleep(self.random.uniform(0.3, 1.5))
 
 
+class NewAddress(Fault):
+    name = "new-address"
+    description = "a node restarts at another address, which only its own configuration contains"
+    duration_range_s = (0.1, 1.0)
+    # The number of nodes whose address changes.
+    moving = 1
+
+    async def inject(self):
+        self.nodes = self.random.sample(NODES, self.moving)
+        say(f"  nodes {self.nodes} get new addresses")
+        self.cluster.kill(*self.nodes)
+
+    async def heal(self):
+        self.cluster.move(*self.nodes)
+        self.cluster.start(*self.nodes)
+
+
+class NewAddresses(NewAddress):
+    name = "new-addresses"
+    description = "all nodes restart at other addresses"
+    moving = len(NODES)
+
+
 class ClockAhead(Fault):
     name = "clock-ahead"
     description = "the wall clock of one node jumps hours ahead, and back later"

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import re
 import shutil
 import signal
 import time
@@ -152,17 +151,6 @@ class Cluster(Servers):
                 return self.processes[node].returncode
         raise Failure(f"node {node} did not exit within {STOP_TIMEOUT_S} s")
 
-    def copy_data(self, node):
-        """Copies the data directory of a stopped node, and returns the path of the copy."""
-        copy = self.directory / f"node{node}-copy"
-        shutil.rmtree(copy, ignore_errors=True)
-        return shutil.copytree(self.data(node), copy)
-
-    def replace_data(self, node, source):
-        """Replaces the data of a stopped node with a copy of the directory `source`."""
-        self.wipe(node)
-        shutil.copytree(source, self.data(node), dirs_exist_ok=True)
-
     def wipe(self, node):
         """Removes the data of a stopped node."""
         for path in self.data(node).iterdir():
@@ -172,25 +160,12 @@ class Cluster(Servers):
             else:
                 path.unlink()
 
-    def quarantined(self, node):
-        """Returns the directories in which a node kept its data before rebuilds, oldest first."""
-        return sorted(self.data(node).glob("quarantine/*"))
-
     def remove_quarantined(self, node):
         """Deletes a node's quarantined directories, and returns true if there were any."""
-        copies = self.quarantined(node)
+        copies = list(self.data(node).glob("quarantine/*"))
         for copy in copies:
             shutil.rmtree(copy)
         return bool(copies)
-
-    async def expect_startup_error(self, node, message):
-        """Starts a node, which must exit with an error and log `message`."""
-        offset = self.log_sizes()[node]
-        self.start(node)
-        code = await self._wait_exit(node)
-        logged = self.read_log(node, offset)
-        if code == 0 or message not in logged:
-            raise Failure(f"node {node} did not log '{message}' but: {logged}")
 
     async def command(self, *arguments):
         """Runs a tallykeep command, and returns its output. Raises `Failure` if the command fails."""
@@ -224,12 +199,6 @@ class Cluster(Servers):
         page = await self.post(node, "/query", {"type": type_, "startTime": 0})
         return page and page["count"]
 
-    async def metric(self, node, name):
-        """Returns the value of a metric without labels, or None if it is unavailable."""
-        status, text = await self.client.request("GET", node, "/metrics")
-        found = status and re.search(rf"^{name} (\S+)$", text.decode(), re.MULTILINE)
-        return found and float(found[1])
-
     async def term(self):
         """Returns the highest Raft term of any node."""
         if not (reports := await self._reports()):
@@ -249,14 +218,6 @@ class Cluster(Servers):
             if known == [expected] * len(NODES):
                 return
         raise Failure(f"the nodes know the addresses {known} instead of {expected}")
-
-    async def wait_readable(self, node):
-        """Waits until a node can hash its whole state, and is still ready afterwards."""
-        async for _ in polling(READY_TIMEOUT_S):
-            await self.wait_ready(node)
-            if await self.get(node, "/admin/hash", READ_TIMEOUT_S) and await self.is_ready(node):
-                return
-        raise Failure(f"node {node} is ready, but cannot read its state{self.log_tail(node)}")
 
     async def is_ready(self, node):
         return await self.get(node, "/readyz", 1.0) is not None
@@ -289,30 +250,6 @@ class Cluster(Servers):
             if leading:
                 return max(leading, key=lambda report: report["term"])["id"]
         raise Failure(f"there is no leader after {READY_TIMEOUT_S} s")
-
-    async def wait_replicated(self, *nodes):
-        """Waits until `nodes` have applied every Raft entry that may have been acknowledged.
-
-        `nodes` must be a majority of the voters."""
-        target_index = None
-        async for _ in polling(READY_TIMEOUT_S):
-            reports = [await self.report(node) for node in nodes]
-            if all(reports) and (leader := reports[0]["leader"]) in nodes:
-                self_reports = {
-                    node["id"]: node
-                    for report in reports
-                    for node in report["nodes"]
-                    if node["id"] == report["id"]
-                }
-                # A ready leader has applied an entry of its own Raft term, so its log contains
-                # every acknowledged entry.
-                if target_index is None and self_reports[leader]["ready"]:
-                    target_index = self_reports[leader]["lastLog"]
-                if target_index is not None and all(
-                    self_reports[n]["applied"] >= target_index for n in nodes
-                ):
-                    return
-        raise Failure(f"nodes {nodes} have not applied the leader's log after {READY_TIMEOUT_S} s")
 
     async def wait_caught_up(self, *nodes, timeout_s=CAUGHT_UP_TIMEOUT_S):
         """Waits until the nodes have applied every entry that is now in any node's log."""

@@ -97,7 +97,7 @@ class Rounds:
         log_sizes = self.cluster.log_sizes()
         fault = fault_type(self.cluster, rng, result)
         is_over = asyncio.Event()
-        reader = asyncio.create_task(feed.follow(self.network, name, is_over, fault.loses_entries))
+        reader = asyncio.create_task(feed.follow(self.network, name, is_over))
         try:
             calls, limiters = await self._run_workload(fault, result)
             _count_outcomes(calls, result)
