@@ -48,7 +48,7 @@ jobs:
         with:
           python-version: "3.11"
       # For RocksDB and the linters.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest

@@ -56,7 +56,7 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 26
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest

@@ -19,7 +19,7 @@ jobs:
         with:
           python-version: "3.11"
       # For the compilers and syft.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - name: Install the toolchain of rust-toolchain.toml, and qemu
         run: |
           rustup toolchain install
