@@ -9,8 +9,6 @@ python=$tools/python/bin/python
 [[ ! " $* " =~ \ (-h|--help)\  ]] || exec "$python" -B tools/compare --help
 need_program release
 output=$target/bench
-measure=("$python" -B tools/compare "$@" --binary "$TALLYKEEP_BIN" --output "$output")
-[[ " $* " != *" --scale "* ]] || exec "${measure[@]}"
 
 # Install our client libraries as a user would. `npm_install` also installs workerd, one of the competing systems.
 npm_install clients/js >&2
@@ -20,15 +18,13 @@ cp tools/compare/applications/{application.mjs,fixed_window.lua} "$output/node"
 npm pack ./clients/js --silent --ignore-scripts --pack-destination "$output/node" >/dev/null
 npm install --prefix "$output/node" --save-exact --ignore-scripts --no-audit --no-fund --loglevel=error \
   "$output"/node/tallykeep-client-*.tgz ioredis@6.2.0 pg@8.23.1 >&2
-[[ " $*" != *" --customers"* ]] || exec "${measure[@]}"
 
-conda_install bench valkey-server=9.1.0 etcd=3.4.16 postgresql=18.6 wrk=4.2.0 ||
-  fail "cannot install Valkey, etcd, PostgreSQL and wrk with micromamba"
+conda_install bench valkey-server=9.1.0 postgresql=18.6 wrk=4.2.0 ||
+  fail "cannot install Valkey, PostgreSQL and wrk with micromamba"
 PATH=$tools/bench/bin:$PATH
-[[ " $*" != *" --baseline"* ]] || exec "${measure[@]}"
 
 python_install "$output/python" tools/compare/applications/requirements.txt
 "$output/python/bin/pip" install --quiet --disable-pip-version-check --force-reinstall \
   "$(grep ^httptools== clients/python/requirements.txt)" clients/python
 
-exec "${measure[@]}"
+exec "$python" -B tools/compare "$@" --binary "$TALLYKEEP_BIN" --output "$output"

@@ -1,90 +1,164 @@
-"""Compares three tallykeep nodes with Valkey, PostgreSQL, etcd and workerd, in about 20 minutes.
+"""Measures tallykeep, and compares it with Valkey, PostgreSQL, workerd or earlier builds.
 
-A full run writes its tables into the manual and README.md; other runs only print them. The exit
-code is 1 if a request fails, a client decides a check without the server, or a balance is wrong.
-The servers' data and the raw measurements are below target/, which must be on a disk. TALLYKEEP_BIN
-names a binary to measure instead of building one."""
+docs/reference/benchmarks.md describes the scenarios. The exit code is 1 if a request fails, a client
+decides a check without the server, or a result is wrong. The servers' data and the raw measurements
+are below target/, which must be on a disk. TALLYKEEP_BIN names a binary to measure instead of
+building one."""
 
 import argparse
+import contextlib
 import tempfile
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import builds
 import customers
+import month_end
 import report
 import scale
 import scenarios
 import summary
+import takeover
+import volume
+from load import compare
+from scenarios import Testbed
 from tallykeep_testing import machine, run
 
+QUICK_SIZE = 10_000
+HEADLINE = ("checks", "credits", "random_arrivals")
 
-def parse_arguments():
+
+class Study(NamedTuple):
+    """A scenario that records its figures on one build at a time."""
+
+    measure: Callable[[Testbed], None]
+    # The default of --size, if the scenario has a size.
+    size: int | None = None
+    measure_postgres: Callable[[Testbed], None] | None = None
+
+
+# Each scenario that compares loads, with the function that formats its table for the manual.
+COMPARISONS: dict[str, tuple[Callable[..., Any], Callable[..., str] | None]] = {
+    "checks": (scenarios.checks, summary.format_checks),
+    "credits": (scenarios.credits, partial(summary.format_pairs, measure="rate")),
+    "random_arrivals": (scenarios.random_arrivals, partial(summary.format_pairs, measure="p90_ms")),
+    "server": (scenarios.server, summary.format_server),
+    "batching": (scenarios.batching, None),
+}
+BASELINE_COMPARISONS = {
+    "random_arrivals": builds.random_arrivals,
+    "callers": builds.callers,
+    "writes": builds.writes,
+}
+STUDIES = {
+    "scale": Study(scale.measure, 10**7),
+    "volume": Study(volume.measure, 10**7, volume.measure_postgres),
+    "customers": Study(customers.measure, 10**7),
+    "month_end": Study(month_end.measure, 10**6),
+    "takeover": Study(takeover.measure),
+}
+
+
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tools/compare.sh", description=__doc__)
-    add, add_exclusive = parser.add_argument, parser.add_mutually_exclusive_group().add_argument
-    add("--quick", action="store_true", help="one short round; with --scale, only up to 10^5")
-    add_exclusive(
-        "--only", nargs="+", choices=scenarios.SCENARIOS, help="measure only these tables"
+    add = parser.add_argument
+    add(
+        "scenarios",
+        nargs="*",
+        metavar="SCENARIO",
+        help=f"by default {', '.join(COMPARISONS)}; with --baseline {', '.join(BASELINE_COMPARISONS)}."
+        f" These run only if they are named: {', '.join(STUDIES)}",
     )
-    add_exclusive(
-        "--scale", action="store_true", help="10^4 to 10^7 identifiers and entries instead"
-    )
-    add_exclusive(
+    add(
         "--baseline",
         action="append",
+        default=[],
         metavar="BINARY[,CLIENT]",
-        help="compare with another build instead, and its built clients/js; can be repeated",
-    )
-    add_exclusive(
-        "--customers",
-        type=int,
-        nargs="?",
-        const=10_000_000,
-        help="compare this many customers (10 million by default) with 2,000 instead",
+        help="compare with another build, and its built clients/js; can be repeated",
     )
     add("--rounds", type=int, help="the number of rounds")
-    add("--tables", nargs="+", choices=builds.TABLES, help="with --baseline, only these tables")
-    add_for_customers = parser.add_argument_group("with --customers").add_argument
-    add_for_customers("--nodes", type=int, choices=(1, 3), default=3, help="3 by default")
-    add_for_customers("--keep", type=Path, help="keep the customers in this directory for reuse")
-    add_for_customers("--fill-only", action="store_true", help="stop before the rounds")
+    add("--size", type=int, help="the number of stored entries, identifiers or customers")
+    add("--quick", action="store_true", help=f"one round, and a size of {QUICK_SIZE:,}")
+    add("--write", action="store_true", help="write the tables into the manual and README.md")
     for name in ("--binary", "--output"):
         add(name, type=Path, required=True, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    durations = (1, 2, 1) if options.quick else (3, 6, 2) if options.scale else (5, 2, 3)
-    rounds, options.seconds, options.warm_up = durations
-    options.rounds = options.rounds or rounds
+    if options.write and (options.baseline or options.size or options.quick):
+        parser.error("--write excludes --baseline, --size and --quick")
+    comparisons = BASELINE_COMPARISONS if options.baseline else COMPARISONS
+    options.scenarios = options.scenarios or list(comparisons)
+    for name in options.scenarios:
+        if name not in comparisons and name not in STUDIES:
+            parser.error(f"{name} is not one of {', '.join([*comparisons, *STUDIES])}")
+    options.rounds = options.rounds or (1 if options.quick else 5)
+    options.size = options.size or (QUICK_SIZE if options.quick else None)
+    options.seconds, options.warm_up = 2, 1 if options.quick else 3
+    options.release = machine.first_line([options.binary, "--version"])
+    options.builds = {options.release: [options.binary]}
+    for number, baseline in enumerate(options.baseline, 1):
+        paths = [Path(path).resolve() for path in baseline.split(",")]
+        options.builds[f"baseline {number}"] = paths
     return options
 
 
-def select_benchmark(options):
-    """Returns the benchmark's module, and the function that formats its results."""
-    if options.baseline:
-        return builds, builds.format_tables
-    if options.customers:
-        return customers, customers.format_tables
-    if options.scale:
-        return scale, scale.format_tables
-    return scenarios, summary.format_tables
-
-
-def main():
-    options = parse_arguments()
-    benchmark, format_tables = select_benchmark(options)
-    options.output.mkdir(parents=True, exist_ok=True)
+@contextlib.contextmanager
+def open_testbed(options: argparse.Namespace, **changes: object) -> Iterator[Testbed]:
     # Avoid /tmp, which may be in memory, because syncs must reach a real disk.
     with tempfile.TemporaryDirectory(prefix="data-", dir=options.output) as data:
-        machine_info = machine.describe(data, options) | benchmark.describe(options)
-        results = benchmark.measure(options, Path(data))
-    run.save(options.output, benchmark.__name__, {"machine": machine_info, "results": results})
-    tables = format_tables(results)
-    print(text := report.section(machine_info, options, tables))
-    if options.quick or options.only or benchmark in (builds, customers):
-        return
-    if options.scale:
-        report.write("docs/reference/benchmarks-scale.md", text)
-    else:
-        report.write("docs/reference/benchmarks.md", text)
-        report.write("README.md", summary.format_headline(results))
+        with contextlib.ExitStack() as stack:
+            yield Testbed(argparse.Namespace(**vars(options) | changes), Path(data), stack)
+
+
+def run_study(study: Study, options: argparse.Namespace) -> dict[str, dict[str, float]]:
+    """Returns the figures of each build, and those of PostgreSQL if the study has any."""
+    systems = [(name, study.measure, paths[0]) for name, paths in options.builds.items()]
+    if study.measure_postgres:
+        systems.append(("PostgreSQL", study.measure_postgres, None))
+    columns = {}
+    for name, measure, binary in systems:
+        run.say(f"starting {name}")
+        with open_testbed(options, binary=binary, size=options.size or study.size) as testbed:
+            measure(testbed)
+            columns[name] = testbed.figures
+    return columns
+
+
+def run_scenario(name: str, options: argparse.Namespace) -> tuple[object, str | None, str | None]:
+    """Returns the raw results, a table for the manual, and a table of details."""
+    if name in STUDIES:
+        columns = run_study(STUDIES[name], options)
+        return columns, summary.format_figures(columns), None
+    with open_testbed(options) as testbed:
+        if options.baseline:
+            workloads = builds.measure(testbed, BASELINE_COMPARISONS[name])
+            return workloads, None, summary.format_ratios(workloads)
+        list_loads, format_table = COMPARISONS[name]
+        rows = compare(list(list_loads(testbed)), options)
+        for check in testbed.checks:
+            check()
+    table = format_table(rows, options.release) if format_table else None
+    return rows, table, summary.format_details(rows)
+
+
+def main() -> None:
+    options = parse_arguments()
+    options.output.mkdir(parents=True, exist_ok=True)
+    setup = machine.describe(options.output, options) | scenarios.describe(options)
+    for name, (binary, *_) in list(options.builds.items())[1:]:
+        setup[name] = f"{machine.first_line([binary, '--version'])}, {binary}"
+    print(*(f"- {component}: {text}" for component, text in setup.items()), sep="\n")
+    results = {}
+    # Report each scenario at once, so that a later failure does not lose it.
+    for name in options.scenarios:
+        results[name], table, details = run_scenario(name, options)
+        run.save(options.output, name, {"machine": setup, "results": results[name]})
+        print(f"\n### {name}", *filter(None, (table, details)), sep="\n\n", flush=True)
+        if options.write and table:
+            report.write("docs/reference/benchmarks.md", name, table)
+    if options.write and all(name in results for name in HEADLINE):
+        report.write("README.md", "headline", summary.format_headline(results, options.release))
 
 
 if __name__ == "__main__":

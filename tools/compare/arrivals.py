@@ -69,11 +69,11 @@ def _frame(kind, body=b""):
 def loads(system, disk):
     """Yields a load for each rate, first on the disk as it is, and then with slow syncs."""
     for is_slow, rate in itertools.product((False, True), RATES):
-        load = Load(f"{rate:,} debits/s", system.servers, CONNECTIONS, _arrive(system, rate))
+        load = Load(f"{rate:,} debits/s", system.servers, CONNECTIONS, arrive(system, rate))
         yield disk.slow_down(load) if is_slow else load
 
 
-def _arrive(system, rate):
+def arrive(system, rate):
     """Returns a `Load.run` function whose requests arrive as a Poisson process."""
 
     def run(seconds, _verify, callers):

@@ -8,6 +8,7 @@ import random
 import socket
 import string
 import time
+from functools import partial
 
 from load import BENCH_PREFIX, BENCH_WINDOW_MS
 from reading import TIMEOUT_S, Connection
@@ -61,16 +62,6 @@ def accounts(nodes, policy, numbers):
     _send(nodes, "/check/batch", "checks", debit, numbers, b'"status":200')
 
 
-def statements(nodes, policy, time_s, numbers):
-    """Charges each customer in `numbers` in a period that has ended, which writes a statement at once."""
-    time_ms = int(time_s * 1000)
-
-    def charge(number):
-        return f'{{"identifier":"{BENCH_PREFIX}{number}","type":"{policy}","time":{time_ms}}}'
-
-    _send(nodes, "/charge/batch", "charges", charge, numbers, b'"status":200')
-
-
 def post_each(nodes, path, fields, numbers):
     """Posts `fields` to `path` for each identifier in `numbers`.
 
@@ -107,7 +98,11 @@ def expect_success(connection):
 
 
 def _send(nodes, path, field, format_item, numbers, success_marker):
-    """Posts `format_item(number)` to `path` for each number, in batches.
+    post_batches(nodes, path, field, partial(map, format_item), numbers, success_marker)
+
+
+def post_batches(nodes, path, field, format_items, numbers, success_marker):
+    """Splits `numbers` into batches, and posts `format_items(batch)` to `path` for each.
 
     A response must contain `success_marker` once for each item in its batch."""
     batches = [numbers[start : start + BATCH] for start in range(0, len(numbers), BATCH)]
@@ -115,7 +110,7 @@ def _send(nodes, path, field, format_item, numbers, success_marker):
     def send_batches(worker):
         connection = Connection(nodes.http[worker % len(nodes.http) + 1])
         for batch in batches[worker::CONNECTIONS]:
-            body = f'{{"{field}":[{",".join(map(format_item, batch))}]}}'.encode()
+            body = f'{{"{field}":[{",".join(format_items(batch))}]}}'.encode()
             for attempt in range(ATTEMPTS):
                 try:
                     _, response = connection.post(path, body)

@@ -31,9 +31,6 @@ GRACE_S = 50
 # wrk discards latencies above its timeout, so this must exceed a node's request deadline.
 WRK_TIMEOUT_S = 20
 WRK_SCRIPT = Path(__file__).with_name("wrk.lua")
-# The share of requests that exceed their limit in the "refused" workload of wrk.lua.
-DENIED_SHARE = 0.95
-WARM_UPS_MAX = 20
 # Node's compiler optimizes the code for a lone caller only after about 5,000 of its requests, even
 # in a process that has served concurrent callers. A very slow caller stops after a few warm-ups.
 LONE_WARM_UP_REQUESTS, LONE_WARM_UPS_MAX = 6000, 4
@@ -42,6 +39,11 @@ LONE_WARM_UP_REQUESTS, LONE_WARM_UPS_MAX = 6000, 4
 BENCH_PREFIX = "user-"
 # This rate limit window outlasts any run, so that the counters from fill.py do not expire.
 BENCH_WINDOW_MS = 60 * 24 * 60 * 60 * 1000
+BENCH_CONNECTIONS = 256
+# The checks per second that are sent while the nodes do other work, such as a rebuild.
+MODERATE_RATE = 2_000
+# The duration in seconds of one measurement of constant-rate load.
+SAMPLE_S = 2
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,13 +62,6 @@ class Load:
     # - `late` (optional): the number of requests that completed after `seconds`.
     # - `cpu_s` (optional): the CPU time of a generator that keeps running between rounds.
     run: Callable
-    # Whether nearly all requests are expected to be denied.
-    expects_denials: bool = False
-    # The time until the load's effects expire. Each round follows an unmeasured run of this length,
-    # so that it starts in the steady state. A pause of this length then protects the next load.
-    expiry_s: int = 0
-    # Whether a lone caller needs the long warm-up for a just-in-time compiler.
-    has_jit: bool = True
 
     def __str__(self):
         return f"{self.name}, {self.callers} at a time"
@@ -123,11 +118,10 @@ class Application:
         self.process.wait()
 
 
-def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS, ttl_s=65):
+def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
     """Returns a `Load.run` function that runs wrk against `nodes`, a list of "host:port".
 
-    wrk always uses three threads, even for a single node, so that all systems get the same load.
-    `ttl_s` applies to idempotency keys. Its default is the one that our clients use."""
+    wrk always uses three threads, even for a single node, so that all systems get the same load."""
 
     def run(seconds, verify, callers):
         # wrk divides the connections among its three threads, rounding down.
@@ -140,7 +134,6 @@ def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS, ttl_s=65):
             "BENCH_WINDOW_MS": str(window_ms),
             "BENCH_BATCH_CHECKS": str(BATCH_CHECKS),
             "BENCH_RUN": uuid.uuid4().hex[:24],
-            "BENCH_TTL_S": str(ttl_s),
             "BENCH_VERIFY": "1" if verify else "0",
         }
         report = json.loads(
@@ -206,11 +199,22 @@ def bench(nodes, identifiers, *arguments, without=None):
     return run
 
 
+def sample_checks(run: Callable, is_done: Callable[[], bool]) -> list[float]:
+    """Repeats a load of `bench` until `is_done()`, and returns each sample's p99 latency in ms."""
+    latencies_ms: list[float] = []
+    while not (latencies_ms and is_done()):
+        report = run(SAMPLE_S, False, BENCH_CONNECTIONS)
+        if not _is_as_intended(report):
+            raise Failure(f"checks have failed: {report}")
+        latencies_ms.append(report["p99_ms"])
+    return latencies_ms
+
+
 def compare(loads, options):
     """Warms up the loads, and then measures each load once per round.
 
-    Returns one dictionary per load, with the keys `name`, `callers` and `rounds`. `rounds` lists
-    the results of `_measure`."""
+    Returns one dictionary per load, with the keys `name`, `servers`, `callers` and `rounds`.
+    `rounds` lists the results of `_measure`."""
     for load in loads:
         _warm_up(load, options.warm_up)
     rounds = {load: [] for load in loads}
@@ -222,44 +226,45 @@ def compare(loads, options):
             say(
                 f"round {number + 1}: {load}: {result['rate']:,.0f}/s, p50 {result['p50_ms']:.2f} ms"
             )
-    return [{"name": load.name, "callers": load.callers, "rounds": rounds[load]} for load in loads]
+    return [
+        {
+            "name": load.name,
+            "servers": load.servers.directory.name,
+            "callers": load.callers,
+            "rounds": rounds[load],
+        }
+        for load in loads
+    ]
 
 
 def median(reports, name):
     return statistics.median(report[name] for report in reports)
 
 
+def list_ratios(first: dict, second: dict, name: str) -> list[float]:
+    """Divides two results of `compare` within each round, because the machine's speed drifts."""
+    pairs = zip(first["rounds"], second["rounds"], strict=True)
+    return [ours[name] / theirs[name] for ours, theirs in pairs]
+
+
 def _warm_up(load, seconds):
     """Runs a load briefly, and verifies each response. Raises `Failure` if one is wrong.
 
-    The run is repeated until requests complete with the expected share of denials. A load that
-    expects denials may need several runs to exhaust its rate limits. So may a lone caller, to send
-    `LONE_WARM_UP_REQUESTS`."""
+    A lone caller may need several runs to send `LONE_WARM_UP_REQUESTS`."""
     requests = 0
-    for runs in range(1, WARM_UPS_MAX + 1):
-        report = _run(load, seconds, verify=True)
-        requests += report["requests"]
-        is_compiled = requests >= LONE_WARM_UP_REQUESTS or runs >= LONE_WARM_UPS_MAX
-        is_warm = load.callers > 1 or not load.has_jit or is_compiled
-        if is_warm and _is_as_intended(load, report, 0.005):
+    for _ in range(LONE_WARM_UPS_MAX):
+        requests += _run(load, seconds, verify=True)["requests"]
+        if load.callers > 1 or requests >= LONE_WARM_UP_REQUESTS:
             return
-    raise Failure(f"{load}: {report}")
 
 
 def _measure(load, seconds):
-    """Runs a load, and adds the rate and the CPU time per request to the generator's report.
-
-    Fails if requests failed, or if the share of denied requests is not as expected."""
-    if load.expiry_s:
-        _run(load, load.expiry_s, verify=False)
+    """Runs a load, and adds the rate and the CPU time per request to the generator's report."""
     meter, began = CpuMeter(load.servers.pids()), time.monotonic()
     report = _run(load, seconds, verify=False)
     servers_s, generator_s, machine_s = meter.elapsed_s()
     generator_s = report.get("cpu_s", generator_s)
     available_s = os.cpu_count() * (time.monotonic() - began)
-    time.sleep(load.expiry_s)
-    if not _is_as_intended(load, report, 0.01):
-        raise Failure(f"{load}: {report}")
     return report | {
         "rate": (report["requests"] - report.get("late", 0)) / report["seconds"],
         "servers_cpu_us": servers_s * 1e6 / report["requests"],
@@ -269,15 +274,15 @@ def _measure(load, seconds):
     }
 
 
-def _is_as_intended(load, report, tolerance):
-    if report["requests"] == 0 or report.get("errors"):
-        return False
-    share = report.get("refused", 0) / report["requests"]
-    return abs(share - DENIED_SHARE) < tolerance if load.expects_denials else share == 0
+def _is_as_intended(report):
+    return report["requests"] > 0 and not report.get("errors") and not report.get("refused")
 
 
 def _run(load, seconds, verify):
     try:
-        return load.run(seconds, verify, load.callers)
+        report = load.run(seconds, verify, load.callers)
     except (Failure, OSError) as error:
         raise Failure(f"{load}: {error}") from error
+    if not _is_as_intended(report):
+        raise Failure(f"{load}: {report}")
+    return report

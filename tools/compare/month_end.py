@@ -1,41 +1,22 @@
-"""Measures how long three nodes take to write a month's statements, and verifies each of them.
+"""Measures how long three nodes take to write a month's statements, and verifies each of them."""
 
-The data is stored in TMPDIR, which should be on a disk. Nothing else should run meanwhile.
-"""
-
-import argparse
 import json
-import tempfile
+import statistics
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime
-from pathlib import Path
 from urllib.parse import urlencode
 
-from load import bench, median
-from nodes import Nodes
+import fill
+from load import IDENTIFIERS, MODERATE_RATE, bench, sample_checks
 from reading import Connection, follow_clocks
-from scale import CONNECTIONS, DAY_S, HOT_KEYS, MIB, MODERATE_RATE, SAMPLE_S
+from scale import DAY_S, MIB
+from scenarios import GRANT, grant_credits
 from tallykeep_testing import Failure
 from tallykeep_testing.fakeclock import FakeClock
-from tallykeep_testing.nodes import free_addresses
-from tallykeep_testing.run import execute, say
 
 MONTH_END_S = datetime(2027, 2, 1, tzinfo=UTC).timestamp()
-GRANT, COST = 1_000, 7
-WRITERS = 64
 CLOSE_TIMEOUT_S = 1_800
-
-
-def create_customers(address, numbers):
-    """Grants credits to each customer, and spends some of them."""
-    grant = {"id": "purchase", "limit": "tokens", "amount": GRANT}
-    with closing(Connection(address)) as connection:
-        for number in numbers:
-            customer = {"type": "plan", "identifier": f"customer-{number}"}
-            connection.post("/grants", json.dumps(customer | grant).encode())
-            connection.post("/check", json.dumps(customer | {"cost": COST}).encode())
 
 
 def list_periods(connection, **parameters):
@@ -49,58 +30,35 @@ def list_periods(connection, **parameters):
         parameters["cursor"] = page["cursor"]
 
 
-def measure(nodes, customers):
-    clock = FakeClock(nodes.directory)
+def measure(testbed):
+    customers, clock = testbed.options.size, FakeClock(testbed.directory)
     clock.set(MONTH_END_S - DAY_S)
-    nodes.configure()
-    nodes.start(clock.environment())
-    nodes.command("policy", "put", "plan", "tokens=0/month,metered")
-    address = nodes.http[nodes.leader()]
-    with ThreadPoolExecutor(WRITERS) as threads:
-        shares = [range(first, customers, WRITERS) for first in range(WRITERS)]
-        list(threads.map(create_customers, [address] * WRITERS, shares))
+    nodes = testbed.nodes(environment=clock.environment())
+    grant_credits(nodes, customers)
+    fill.accounts(nodes, "plan", range(customers))
     nodes.wait_until_quiet()
-    say(f"created {customers:,} customers")
 
-    send_checks, samples = bench(nodes, HOT_KEYS, "--warm-up", "0s", "--rate", MODERATE_RATE), []
-    with closing(Connection(address)) as connection:
+    send_checks = bench(nodes, IDENTIFIERS, "--warm-up", "0s", "--rate", MODERATE_RATE)
+    with closing(Connection(nodes.http[nodes.leader()])) as connection:
         clock.set(MONTH_END_S)
         follow_clocks(connection)
         began = time.monotonic()
-        while not samples or any(list_periods(connection, status="open", limit=1)):
+
+        def are_periods_closed():
             if time.monotonic() - began > CLOSE_TIMEOUT_S:
                 raise Failure(f"periods are still open after {CLOSE_TIMEOUT_S} s")
-            samples.append(send_checks(SAMPLE_S, False, CONNECTIONS))
-        say(f"writing the statements, s: {time.monotonic() - began:.0f}")
-        say(f"check meanwhile, p99 ms: {median(samples, 'p99_ms'):.0f}")
-        say(
-            f"check in its worst two seconds, p99 ms: {max(sample['p99_ms'] for sample in samples):.0f}"
-        )
-        say(f"failed checks: {sum(sample['errors'] for sample in samples)}")
-        say(f"peak memory, MiB: {nodes.max_memory_bytes('VmHWM') / MIB:.0f}")
+            return not any(list_periods(connection, status="open", limit=1))
+
+        latencies_ms = sample_checks(send_checks, are_periods_closed)
+        testbed.record("all statements, s", time.monotonic() - began)
+        testbed.record("p99 meanwhile, ms", statistics.median(latencies_ms))
+        testbed.record("worst p99, ms", max(latencies_ms))
+        testbed.record("peak memory, MiB", nodes.max_memory_bytes("VmHWM") / MIB)
 
         billed = []
         for period in list_periods(connection, status="closed", limit=1_000):
-            if (period["total"], period["credits"]["closing"]) != (COST, GRANT - COST):
+            if (period["total"], period["credits"]["closing"]) != (1, GRANT - 1):
                 raise Failure(f"wrong statement: {period}")
             billed.append(period["identifier"])
         if not len(billed) == len(set(billed)) == customers:
             raise Failure(f"{len(billed):,} statements name {len(set(billed)):,} customers")
-        say("each customer has one correct statement")
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binary", type=Path, help="an optimised build of tallykeep")
-    parser.add_argument("--customers", type=int, default=1_000_000)
-    options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        nodes = Nodes(options.binary.resolve(), Path(directory) / "nodes", free_addresses())
-        try:
-            measure(nodes, options.customers)
-        finally:
-            nodes.kill()
-
-
-if __name__ == "__main__":
-    execute(main)

@@ -5,6 +5,8 @@ import re
 
 from tallykeep_testing import nodes
 
+COMPACTION_TIMEOUT_S = 1_800
+
 
 class Nodes(nodes.Nodes):
     def secure(self):
@@ -25,11 +27,16 @@ class Nodes(nodes.Nodes):
         metrics = "".join(self.get(node, "/metrics") for node in self.http)
         return max(map(float, re.findall(rf"(?m)^tallykeep_{name}\b\S* (\S+)$", metrics)))
 
-    def rows_bytes(self):
-        """Returns the total size of the SST files in state/, on the node with the most data."""
-        return max(
-            sum(stat.st_size for stat in self._files(node, "state/**/*.sst")) for node in self.http
-        )
+    def wait_for_compactions(self) -> None:
+        # Disk usage alone can seem constant, because RocksDB allocates its files in advance.
+        def is_idle() -> bool:
+            self.wait_until_quiet()
+            return self.max_metric(r"rocksdb_running_\w+") == 0
+
+        self.wait_until(is_idle, COMPACTION_TIMEOUT_S, "compactions end")
+
+    def pick_follower(self) -> int:
+        return self.leader() % len(self.http) + 1
 
     def events(self, message, offsets):
         """Yields the JSON fields of each log line whose message is `message`.

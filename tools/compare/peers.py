@@ -3,20 +3,20 @@
 Each constructor starts its system, and waits until the system is ready.
 docs/reference/benchmarks.md describes what each system guarantees."""
 
-import json
 import os
 import socket
 import subprocess
-import urllib.request
 from functools import partial
 
 from load import wrk
-from tallykeep_testing import ROOT, Failure
-from tallykeep_testing.nodes import RESPONSE_TIMEOUT_S, free_addresses
+from tallykeep_testing import ROOT
+from tallykeep_testing.nodes import free_addresses
 from tallykeep_testing.ports import free_port
 from tallykeep_testing.processes import run_program
 
 START_TIMEOUT_S = 60
+# A lone PostgreSQL only serves queries. It gets a node's cache, and loads its rows without a log.
+UNREPLICATED = ["--shared_buffers=256MB", "--wal_level=minimal", "--max_wal_senders=0"]
 
 
 class Valkey:
@@ -49,17 +49,20 @@ class Valkey:
 class Postgres:
     """A primary and two standbys. A commit waits until the primary and one standby have synced it."""
 
-    def __init__(self, servers, environment=None):
+    def __init__(self, servers, environment=None, is_replicated=True):
         self.servers, port = servers, free_port()
         self.url = f"postgresql://postgres@127.0.0.1:{port}"
         # PostgreSQL refuses to run as root. A user namespace makes it appear to run as `nobody`,
         # while it keeps access to the data directories that root owns.
         user = ["unshare", "--map-user=nobody"] if os.getuid() == 0 else []
         serve = [*user, "postgres", "-h", "127.0.0.1", "-k", ""]
-        run_program([*user, "initdb", "-D", servers.data(1), "-U", "postgres", "--no-locale"])
-        synchronous = "--synchronous_standby_names=ANY 1 (*)"
-        servers.spawn(1, [*serve, "-D", servers.data(1), "-p", port, synchronous], environment)
+        create = [*user, "initdb", "-U", "postgres", "-E", "UTF8", "--no-locale"]
+        run_program([*create, "-D", servers.data(1)])
+        settings = ["--synchronous_standby_names=ANY 1 (*)"] if is_replicated else UNREPLICATED
+        servers.spawn(1, [*serve, "-D", servers.data(1), "-p", port, *settings], environment)
         servers.wait_until(lambda: self.send("select 1"), START_TIMEOUT_S, "PostgreSQL starts")
+        if not is_replicated:
+            return
         for node in (2, 3):
             run_program(["pg_basebackup", "-d", self.url, "-D", servers.data(node), "-Rcfast"])
             servers.spawn(node, [*serve, "-D", servers.data(node), "-p", free_port()], environment)
@@ -68,42 +71,6 @@ class Postgres:
 
     def send(self, sql):
         return _run_client("psql", "-XAt", "-c", sql, self.url)
-
-
-class Etcd:
-    """Three etcd nodes with default settings.
-
-    `relay` optionally maps each node's peer address to the address of a proxy that adds latency."""
-
-    def __init__(self, servers, relay=None):
-        self.servers = servers
-        self.http, peers = free_addresses(), free_addresses()
-        advertised = {node: relay(peer) if relay else peer for node, peer in peers.items()}
-        members = ",".join(f"node{node}=http://{peer}" for node, peer in advertised.items())
-        for node, address in self.http.items():
-            command = ["etcd", "--name", f"node{node}", "--initial-cluster", members]
-            command += ["--listen-client-urls", f"http://{address}"]
-            command += ["--advertise-client-urls", f"http://{address}"]
-            command += ["--listen-peer-urls", f"http://{peers[node]}"]
-            command += ["--initial-advertise-peer-urls", f"http://{advertised[node]}"]
-            servers.spawn(node, command)
-        servers.wait_until(
-            lambda: all("leader" in self._status(node) for node in self.http),
-            START_TIMEOUT_S,
-            "a leader of etcd",
-        )
-
-    def leader(self):
-        for node in self.http:
-            status = self._status(node)
-            if status.get("leader") == status["header"]["member_id"]:
-                return node
-        raise Failure("etcd has no leader")
-
-    def _status(self, node):
-        url = f"http://{self.http[node]}/v3/maintenance/status"
-        with urllib.request.urlopen(url, data=b"{}", timeout=RESPONSE_TIMEOUT_S) as response:
-            return json.load(response)
 
 
 class Workerd:

@@ -49,15 +49,6 @@ class Connection(http.client.HTTPConnection):
         return response
 
 
-def query(connection, **fields):
-    """Queries one page of the log, and returns the latency in milliseconds and the entries."""
-    seconds, body = connection.post("/query", json.dumps(fields).encode())
-    page = json.loads(body)
-    if page["count"] != len(page["entries"]):
-        raise Failure(f"a page of {len(page['entries'])} entries has the count {page['count']}")
-    return seconds * 1000, page["entries"]
-
-
 def follow_clocks(connection):
     """Sets the cluster's clock to the nodes' wall clocks.
 

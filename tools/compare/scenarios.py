@@ -1,4 +1,4 @@
-"""The benchmark scenarios. Each starts its systems, and yields the loads to run on them.
+"""The scenarios that compare loads. Each starts its systems, and yields the loads to run on them.
 
 Loads that are compared with each other run consecutively, so that conditions are similar."""
 
@@ -8,36 +8,29 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
 
-import apart
 import arrivals
 import fill
-import reports
-from load import BATCH_CHECKS, IDENTIFIERS, PRICE, Application, Disk, Load, compare, pipelines, wrk
+from load import BATCH_CHECKS, IDENTIFIERS, PRICE, Application, Disk, Load, pipelines, wrk
 from nodes import Nodes
-from peers import Etcd, Postgres, Valkey, Workerd
+from peers import Postgres, Valkey, Workerd
 from reading import Connection
+from report import figure
 from tallykeep_testing import ROOT, Failure
 from tallykeep_testing.machine import first_line
 from tallykeep_testing.nodes import free_addresses
 from tallykeep_testing.processes import Servers
+from tallykeep_testing.run import say
 
 CALLERS = (1, 16, 256)
 # The number of concurrent batch requests.
 BATCHES = 24
-APART_CALLERS = 48
 ATOMIC_CALLERS = 64
-# This many entries of `fill.entries` make an export of 129 MB.
-EXPORT_ENTRIES = 283_000
 # The credits with which each customer starts.
 GRANT = 10**10
 # The names of the workloads that appear in the benchmark table of README.md.
-OURS = "tallykeep"
-OURS_ASYNCIO = "tallykeep, asyncio"
+OURS = "tallykeep from Node"
 IOREDIS = "ioredis"
 IOREDIS_WAITAOF = "ioredis with `WAITAOF`"
-REDIS_PY = "redis-py"
-REDIS_PY_ASYNCIO = "redis-py, asyncio"
-REDIS_PY_WAITAOF = "redis-py, asyncio, with `WAITAOF`"
 
 
 class Testbed:
@@ -49,6 +42,12 @@ class Testbed:
         self.stack = stack
         # Functions that verify the systems' state after the last round.
         self.checks = []
+        # The results of a scenario that compares no loads, by label.
+        self.figures = {}
+
+    def record(self, label: str, value: float) -> None:
+        self.figures[label] = value
+        say(f"{label}: {figure(value)}")
 
     @cached_property
     def disk(self):
@@ -60,10 +59,15 @@ class Testbed:
         self.stack.callback(servers.terminate)
         return servers
 
-    def nodes(self, name="plain", tls=False, relay=None, binary=None, count=3, environment=None):
+    def create_nodes(self, name="plain", relay=None, binary=None, count=3):
+        """Returns nodes that are neither configured nor started."""
         binary = binary or self.options.binary
         nodes = Nodes(binary, self.directory / name, free_addresses(count), relay)
         self.stack.callback(nodes.kill)
+        return nodes
+
+    def nodes(self, name="plain", tls=False, binary=None, count=3, environment=None):
+        nodes = self.create_nodes(name, binary=binary, count=count)
         if tls:
             nodes.secure()
         nodes.configure()
@@ -85,7 +89,7 @@ class Testbed:
         return application
 
 
-def node(testbed):
+def checks(testbed):
     plain, secured, valkey = (
         testbed.nodes(),
         testbed.nodes("tls", tls=True),
@@ -95,32 +99,19 @@ def node(testbed):
     secured.command("tokens", "create", "application", "--scope", "check", "--to", token)
     access = {"TALLYKEEP_TOKEN": token.read_text().strip(), "NODE_EXTRA_CA_CERTS": str(secured.ca)}
     applications = [
-        (
-            f"{OURS}, with TLS and a token",
-            secured,
-            testbed.node("tallykeep", secured.urls(), access),
-        ),
         (OURS, plain, testbed.node("tallykeep", plain.urls())),
-        (IOREDIS_WAITAOF, valkey.servers, testbed.node("ioredis-waitaof", [valkey.url])),
+        ("with TLS and a token", secured, testbed.node("tallykeep", secured.urls(), access)),
         (IOREDIS, valkey.servers, testbed.node("ioredis", [valkey.url])),
+        (IOREDIS_WAITAOF, valkey.servers, testbed.node("ioredis-waitaof", [valkey.url])),
+        ("tallykeep from asyncio", plain, testbed.python("tallykeep-asyncio", plain.urls())),
+        ("redis-py", valkey.servers, testbed.python("redis-asyncio", [valkey.url])),
     ]
     # Run the largest load first, so that it warms up the JIT compiler for the smaller ones.
     for callers in reversed(CALLERS):
         for name, servers, application in applications:
-            yield Load(name, servers, callers, application.run)
-
-
-def python(testbed):
-    nodes, valkey = testbed.nodes(), Valkey(testbed.servers("valkey"))
-    ours = testbed.python("tallykeep-asyncio", nodes.urls())
-    theirs = testbed.python("redis-asyncio", [valkey.url])
-    waiting = testbed.python("redis-asyncio-waitaof", [valkey.url])
-    yield Load(REDIS_PY_WAITAOF, valkey.servers, 256, waiting.run)
-    for callers in (256, 1):
-        yield Load(OURS_ASYNCIO, nodes, callers, ours.run)
-        yield Load(REDIS_PY_ASYNCIO, valkey.servers, callers, theirs.run)
-    yield Load(OURS, nodes, 1, testbed.python("tallykeep", nodes.urls()).run)
-    yield Load(REDIS_PY, valkey.servers, 1, testbed.python("redis", [valkey.url]).run)
+            # An idle replica reports its syncs once a second, so a lone WAITAOF would measure that.
+            if (name, callers) != (IOREDIS_WAITAOF, 1):
+                yield Load(name, servers, callers, application.run)
 
 
 def grant_credits(nodes, customers):
@@ -156,7 +147,7 @@ def credits(testbed):
     grant_credits(nodes, IDENTIFIERS)
     _create_wallets(postgres)
     applications_by_system = {"tallykeep": [], "PostgreSQL": []}
-    for client, operation in (("debit", "debit"), ("reserve", "reservation and commit")):
+    for client, operation in (("debit", "debit"), ("reserve", "reservation")):
         applications_by_system["tallykeep"].append(
             ours := testbed.node(f"tallykeep-{client}", nodes.urls())
         )
@@ -164,16 +155,18 @@ def credits(testbed):
             theirs := testbed.node(f"postgres-{client}", [postgres.url])
         )
         # The single-customer case measures contention, because all its requests update one balance.
-        for count, callers in ((IDENTIFIERS, 256), (1, 256), (IDENTIFIERS, 1)):
-            customers = "one customer" if count == 1 else "many customers"
+        for case, count, callers in (
+            ("256 callers", IDENTIFIERS, 256),
+            ("one customer", 1, 256),
+            ("one caller", IDENTIFIERS, 1),
+        ):
             for servers, application in ((nodes, ours), (postgres.servers, theirs)):
                 run = partial(application.run, identifiers=count)
-                yield Load(f"{operation}, {customers}", servers, callers, run)
+                yield Load(f"{operation}, {case}", servers, callers, run)
 
     def check_balances():
-        responses = _post_for_customers(nodes, "/check", cost={"tokens": 0})
         balances = {
-            "tallykeep": sum(response["balance"] for response in responses),
+            "tallykeep": sum_balances(nodes),
             "PostgreSQL": int(postgres.send("select sum(balance) from wallet")),
         }
         for system, applications in applications_by_system.items():
@@ -184,7 +177,8 @@ def credits(testbed):
     testbed.checks.append(check_balances)
 
 
-def own_keys(testbed):
+def batching(testbed):
+    """Yields pairs of an ordinary call and one that must be batched as well."""
     nodes = testbed.nodes(environment=testbed.disk.environment)
     grant_credits(nodes, IDENTIFIERS)
     for language, start in (("Node", testbed.node), ("asyncio", testbed.python)):
@@ -192,81 +186,38 @@ def own_keys(testbed):
             application = start(f"tallykeep-{client}", nodes.urls())
             load = Load(f"{name}, {language}", nodes, 256, application.run)
             yield testbed.disk.slow_down(load, delay_ms=5)
-
-
-def _post_for_customers(nodes, path, **fields):
-    """Sends a request for each customer, and returns the responses."""
-
-    def post(number):
-        body = json.dumps({"type": "plan", "identifier": f"user-{number}"} | fields)
-        with contextlib.closing(Connection(nodes.http[1])) as connection:
-            return json.loads(connection.post(path, body.encode())[1])
-
-    with ThreadPoolExecutor(32) as threads:
-        return list(threads.map(post, range(IDENTIFIERS)))
-
-
-def server(testbed):
-    nodes, valkey = testbed.nodes(), Valkey(testbed.servers("valkey"))
-    etcd, workerd = Etcd(testbed.servers("etcd")), Workerd(testbed.servers("workerd"))
-    addresses = list(nodes.http.values())
-    nodes.command("policy", "put", "bench/user", "1000000000/60s")
-    batch = f"`/check/batch` of {BATCH_CHECKS}, with a key"
-    pipeline = f"Valkey, pipelines of {BATCH_CHECKS}"
-    yield Load("`/check`", nodes, 256, wrk(addresses, "check"))
-    yield Load("`/check` with a key", nodes, 256, wrk(addresses, "keyed"))
-    expiring = wrk(addresses, "keyed", ttl_s=1)
-    yield Load("`/check` with a key, as keys expire", nodes, 256, expiring, expiry_s=2)
-    yield Load("`/check`, 95 % denied", nodes, 256, wrk(addresses, "refused"), expects_denials=True)
-    yield Load("workerd, `/check`", workerd.servers, 16, workerd.load)
-    yield Load(batch, nodes, BATCHES, wrk(addresses, "batch"))
-    yield Load(f"{pipeline} with `WAITAOF`", valkey.servers, BATCHES, pipelines(valkey, True))
-    yield Load(pipeline, valkey.servers, BATCHES, pipelines(valkey, False))
-    yield Load("Envoy's gRPC", nodes, 256, testbed.node("envoy", nodes.urls()).run)
-    at_leader = [f"http://{etcd.http[etcd.leader()]}"]
-    yield Load("etcd, a put by gRPC", etcd.servers, 256, testbed.node("etcd", at_leader).run)
-    yield Load("`/log`", nodes, 256, wrk(addresses, "log"))
-
-
-def distant(testbed):
-    relay = apart.relay(testbed.servers("relays"))
-    nodes, etcd = testbed.nodes(relay=relay), Etcd(testbed.servers("etcd"), relay)
-    for where, at_leader in (("at the leader", True), ("at a follower", False)):
-        ours = apart.load(nodes, apart.check, at_leader)
-        theirs = apart.load(etcd, apart.put, at_leader)
-        yield Load(f"{OURS} {where}", nodes, APART_CALLERS, ours)
-        yield Load(f"etcd {where}", etcd.servers, APART_CALLERS, theirs)
-
-
-def slow_paths(testbed):
-    nodes = testbed.nodes(count=1)
-    yield from reports.list_loads(nodes)
-    fill.entries(nodes, 0, EXPORT_ENTRIES)
-    for language, start in (("Node", testbed.node), ("asyncio", testbed.python)):
-        export = start("tallykeep-export", nodes.urls())
-        yield Load(f"export of 129 MB, {language}", nodes, 1, export.run, has_jit=False)
         for name, client in (("two checks", "two-checks"), ("`checkAll` of two", "check-all")):
             application = start(f"tallykeep-{client}", nodes.urls())
             yield Load(f"{name}, {language}", nodes, ATOMIC_CALLERS, application.run)
 
 
-SCENARIOS = {
-    scenario.__name__: scenario
-    for scenario in (node, python, credits, own_keys, random_arrivals, server, distant, slow_paths)
-}
+def sum_balances(nodes):
+    """Returns the credits that the customers of `grant_credits` have left."""
+
+    def read_balance(number):
+        body = json.dumps({"type": "plan", "identifier": f"user-{number}", "cost": {"tokens": 0}})
+        with contextlib.closing(Connection(nodes.http[1])) as connection:
+            return json.loads(connection.post("/check", body.encode())[1])["balance"]
+
+    with ThreadPoolExecutor(32) as threads:
+        return sum(threads.map(read_balance, range(IDENTIFIERS)))
 
 
-def measure(options, directory):
-    """Runs the scenarios one at a time, and returns the results of `compare` by scenario name."""
-    results = {}
-    for name in options.only or SCENARIOS:
-        (directory / name).mkdir()
-        with contextlib.ExitStack() as stack:
-            testbed = Testbed(options, directory / name, stack)
-            results[name] = compare(list(SCENARIOS[name](testbed)), options)
-            for check in testbed.checks:
-                check()
-    return results
+def server(testbed):
+    nodes, valkey = testbed.nodes(), Valkey(testbed.servers("valkey"))
+    workerd = Workerd(testbed.servers("workerd"))
+    addresses = list(nodes.http.values())
+    nodes.command("policy", "put", "bench/user", "1000000000/60s")
+    batch = f"`/check/batch` of {BATCH_CHECKS}"
+    pipeline = f"Valkey, pipelines of {BATCH_CHECKS}"
+    yield Load("`/check`", nodes, 256, wrk(addresses, "check"))
+    yield Load("`/check` with a key", nodes, 256, wrk(addresses, "keyed"))
+    yield Load("workerd, `/check`", workerd.servers, 16, workerd.load)
+    yield Load(batch, nodes, BATCHES, wrk(addresses, "batch"))
+    yield Load(f"{pipeline}, `WAITAOF`", valkey.servers, BATCHES, pipelines(valkey, True))
+    yield Load(pipeline, valkey.servers, BATCHES, pipelines(valkey, False))
+    yield Load("Envoy's gRPC", nodes, 256, testbed.node("envoy", nodes.urls()).run)
+    yield Load("`/log`", nodes, 256, wrk(addresses, "log"))
 
 
 def describe(options):
@@ -280,6 +231,5 @@ def describe(options):
         "Python": f"{first_line([python, '--version']).split()[-1]}, redis-py {redis_py}",
         "Valkey": first_line(["valkey-server", "--version"]).partition("v=")[2].split()[0],
         "PostgreSQL": first_line(["postgres", "--version"]).split()[-1],
-        "etcd": first_line(["etcd", "--version"]).split()[-1],
         "workerd": first_line([Workerd.program(), "--version"]).split()[-1],
     }

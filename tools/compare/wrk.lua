@@ -1,12 +1,11 @@
 -- Generates wrk's requests and its report for tools/compare.sh. load.py sets the environment:
 --
 --   BENCH_NODES        host:port,…: thread i loads the i-th of them, in turn
---   BENCH_LOAD         check | keyed | batch | refused | log; a batch has a key too
+--   BENCH_LOAD         check | keyed | batch | log; a batch has a key too
 --   BENCH_IDENTIFIERS  how many identifiers, or users of the log
---   BENCH_WINDOW_MS    the window of the limit that allows requests
+--   BENCH_WINDOW_MS    the window of the limit
 --   BENCH_BATCH_CHECKS the number of checks per batch
 --   BENCH_RUN          the prefix of idempotency keys, unique to each run
---   BENCH_TTL_S        the seconds after which an idempotency key expires
 --   BENCH_VERIFY       1: verify every response (slower, so used only for the warm-up)
 --
 -- `done` prints one line of JSON, after everything that wrk itself prints.
@@ -25,10 +24,8 @@ local verify = os.getenv("BENCH_VERIFY") == "1" or load == "batch"
 -- A limit that is never reached.
 local ADMITTED = '{"identifier":"%s-%d","config":{"requests":1000000000,"windowMs":%s},'
    .. '"type":"wix"}'
--- A limit that the warm-up exhausts, and whose window outlasts the run.
-local FULL = '{"identifier":"full-%d","config":{"requests":1,"windowMs":86400000},"type":"wix"}'
--- In the "refused" workload, one request in this many is allowed, so 95 % are denied.
-local ADMITTED_EVERY = 20
+-- The lifetime of an idempotency key, as our clients set it.
+local TTL_S = 65
 
 -- The size of each log entry's `details`.
 local DETAILS_BYTES = 300
@@ -52,18 +49,17 @@ end
 -- Returns the part of a request after its idempotency key.
 local function after_key(body)
    return ('";ttl=%s\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s'):format(
-      os.getenv("BENCH_TTL_S"), #body, body)
+      TTL_S, #body, body)
 end
 
 -- All requests are built in advance, so that sending one costs almost no CPU time.
-local plain, full = {}, {}
+local plain = {}
 -- The request text up to the idempotency key's sequence number. `plain` contains the rest.
 local before_key
 
 function init()
-   -- Seed verified runs with the time, so that repeated warm-ups reach different identifiers. Other
-   -- runs use a fixed seed, so that they are reproducible.
-   math.randomseed((verify and os.time() or 0) * 8 + number)
+   -- A fixed seed makes runs reproducible.
+   math.randomseed(number)
    local prefix = '{"path":"/api/wix/content","method":"POST","status":200,"note":"'
    local details = prefix .. ("x"):rep(DETAILS_BYTES - #prefix - 2) .. '"}'
    if load == "keyed" or load == "batch" then
@@ -73,9 +69,6 @@ function init()
    for i = 1, identifiers do
       if load == "log" then
          plain[i] = post("/log", ENTRY:format(i, details))
-      elseif load == "refused" then
-         plain[i] = post("/check", ADMITTED:format("free", i, window_ms))
-         full[i] = post("/check", FULL:format(i))
       elseif load == "check" then
          plain[i] = post("/check", ADMITTED:format("user", i, window_ms))
       elseif load == "keyed" then
@@ -99,9 +92,6 @@ local sent = 0
 function request()
    sent = sent + 1
    local i = math.random(#plain)
-   if load == "refused" and sent % ADMITTED_EVERY > 0 then
-      return full[i]
-   end
    return before_key and before_key .. sent .. plain[i] or plain[i]
 end
 
@@ -110,8 +100,6 @@ function verify_response(status, headers, body)
    local is_expected
    if load == "log" then
       is_expected = status == 200 and body:find('"success":true', 1, true)
-   elseif status == 429 then
-      is_expected = load == "refused" and body:find('"allowed":false', 1, true)
    else
       local _, admitted = body:gsub('"allowed":true', "")
       is_expected = status == 200 and admitted == checks and not headers["idempotency-replayed"]

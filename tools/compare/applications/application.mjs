@@ -110,15 +110,6 @@ const CLIENTS = {
     return () => async (identifier) => (await tallykeep.checkAll({ checks: buildPair(identifier) })).allowed;
   },
 
-  "tallykeep-export"() {
-    const tallykeep = new Client({ endpoints: addresses });
-    return () => async () => {
-      let bytes = 0;
-      for await (const chunk of await tallykeep.export({ format: "ndjson" })) bytes += chunk.length;
-      return bytes > 0;
-    };
-  },
-
   "postgres-debit"() {
     const call = connectToPostgres();
     return () => (identifier) => call("debit", identifier, PRICE);
@@ -129,21 +120,7 @@ const CLIENTS = {
     return () => async (identifier) => call("settle", await call("reserve", identifier, ESTIMATE), PRICE);
   },
 
-  envoy: () =>
-    grpc(
-      "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
-      (user) => [field(1, "bench"), field(2, field(1, Buffer.concat([field(1, "user"), field(2, user)])))],
-      // The first two bytes encode the status OK. Check the length too, because the server returns
-      // a shorter OK response if no rate limit policy matches.
-      (response) => response[0] === 0x08 && response[1] === 1 && response.length > 12,
-    ),
-
-  etcd: () =>
-    grpc(
-      "/etcdserverpb.KV/Put",
-      (key) => [field(1, key), field(2, "1")],
-      (response) => response.length > 0,
-    ),
+  envoy: connectToEnvoyService,
 };
 
 function buildPair(identifier) {
@@ -167,8 +144,13 @@ function field(number, content) {
   return Buffer.concat([Buffer.of((number << 3) | 2, content.length), Buffer.from(content)]);
 }
 
-/** Returns a function that creates callers of a gRPC method. The callers share one connection per address. */
-function grpc(path, fieldsOf, isAdmitted) {
+/** Returns a function that creates callers of Envoy's gRPC method. The callers share one connection per address. */
+function connectToEnvoyService() {
+  const path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+  const fieldsOf = (user) => [field(1, "bench"), field(2, field(1, Buffer.concat([field(1, "user"), field(2, user)])))];
+  // The first two bytes encode the status OK. Check the length too, because the server returns
+  // a shorter OK response if no rate limit policy matches.
+  const isAdmitted = (response) => response[0] === 0x08 && response[1] === 1 && response.length > 12;
   const headers = { ":method": "POST", ":path": path, "content-type": "application/grpc", te: "trailers" };
   const sessions = [];
   const session = (node) => {

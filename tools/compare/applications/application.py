@@ -23,17 +23,7 @@ LIMIT, PAIR = {"requests": REQUESTS, "window_ms": WINDOW_MS}, ("user", "team")
 
 
 # Each factory below returns an async function that sends one check, and returns true if the server
-# allowed it. The blocking clients use the same async interface, but never yield to the event loop.
-def tallykeep_blocking():
-    client = tallykeep.Client(ADDRESSES)
-
-    async def check(identifier):
-        result = client.check(identifier, "bench", requests=REQUESTS, window_ms=WINDOW_MS)
-        return result.allowed and result.counted
-
-    return check
-
-
+# allowed it.
 def tallykeep_asyncio():
     client = tallykeep.AsyncClient(ADDRESSES)
 
@@ -73,26 +63,6 @@ def tallykeep_check_all():
     return check
 
 
-def tallykeep_export():
-    client = tallykeep.AsyncClient(ADDRESSES)
-
-    async def export(_identifier):
-        async with client.export("ndjson") as chunks:
-            return sum([len(chunk) async for chunk in chunks]) > 0
-
-    return export
-
-
-def redis_blocking():
-    client = redis.from_url(ADDRESSES[0])
-    script = client.script_load(SCRIPT)
-
-    async def check(identifier):
-        return client.evalsha(script, 1, identifier, REQUESTS, WINDOW_MS)[0] == 1
-
-    return check
-
-
 def redis_asyncio():
     client = redis.asyncio.from_url(ADDRESSES[0], max_connections=CONNECTIONS_MAX)
     script = redis.from_url(ADDRESSES[0]).script_load(SCRIPT)
@@ -103,30 +73,13 @@ def redis_asyncio():
     return check
 
 
-def redis_asyncio_waitaof():
-    client = redis.asyncio.from_url(ADDRESSES[0], max_connections=CONNECTIONS_MAX)
-    script = redis.from_url(ADDRESSES[0]).script_load(SCRIPT)
-
-    async def check(identifier):
-        pipeline = client.pipeline(transaction=False)
-        pipeline.evalsha(script, 1, identifier, REQUESTS, WINDOW_MS).waitaof(1, 1, 0)
-        (admitted, _, _), (local, replicas) = await pipeline.execute()
-        return admitted == 1 and local == 1 and replicas >= 1
-
-    return check
-
-
 CLIENTS = {
-    "tallykeep": tallykeep_blocking,
     "tallykeep-asyncio": tallykeep_asyncio,
     "tallykeep-debit": tallykeep_debit,
     "tallykeep-keyed-debit": lambda: tallykeep_debit(lambda: random.randbytes(16).hex()),
     "tallykeep-two-checks": tallykeep_two_checks,
     "tallykeep-check-all": tallykeep_check_all,
-    "tallykeep-export": tallykeep_export,
-    "redis": redis_blocking,
     "redis-asyncio": redis_asyncio,
-    "redis-asyncio-waitaof": redis_asyncio_waitaof,
 }
 
 
