@@ -42,8 +42,7 @@ class Link:
 
     def connect(self):
         command = [sys.executable, __file__, str(self.round_trip_s / 2)]
-        # A session of its own lets the benchmark lower the priority of this process alone.
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
+        self.process = subprocess.Popen(command, stdout=subprocess.PIPE)
         with self.process.stdout as output:
             assert output.readline(), "the link did not start"
 

@@ -19,14 +19,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import sst
 from tallykeep_testing import BINARY, ROOT
+from tallykeep_testing.entries import Entries, decode_request_id, encode_request_id
 from tallykeep_testing.processes import run_program
 from workload import (
     SHIPPERS,
     TIMEOUT_S,
-    Entries,
     create_cluster,
-    decode_request_id,
-    encode_request_id,
     list_backups,
     log_batch,
     report,
