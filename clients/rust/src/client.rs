@@ -263,6 +263,12 @@ impl Client {
         if let Err(error) = group.checks.iter().try_for_each(|one| one.cost.validate_names()) {
             return deny_name(error);
         }
+        let mut own = group.checks.iter().filter(|one| !one.limits.is_empty());
+        if let Some(name) = own.find_map(|one| one.cost.find_unknown_name(&one.limits))
+            && local.fallback != Fallback::Fail
+        {
+            return deny(Error::argument(format!("there is no limit {name:?}")));
+        }
         // A caller that repeats its own key may have received and used the expired reservation, and must not get a
         // second one.
         let is_lost = |error: &Error| has_expired(error) && error.undone().is_some();

@@ -108,12 +108,19 @@ export class Fallback {
     const isBlocked = (check: Check, atMs: number) => heedsBlocks && this.blocks.has(check, atMs);
     // Terms change neither the names of a policy's limits, nor which of them are metered.
     const defined = checks.map(({ type, config }) => (config ? [config].flat() : this.#plans.get(toKey(type))?.limits));
-    const known = checks.map((check) => this.#findLimits(check, nowMs));
-    const isInvalid = checks.some((check, index) => reportInvalidCost(check, known[index], defined[index]));
-    const isHopeless = checks.some(
-      (check, index) =>
-        isBlocked(check, Number.MAX_SAFE_INTEGER) || this.#isHopeless(check, known[index], defined[index]),
-    );
+    const stages = checks.map((check) => this.#findStage(check, nowMs));
+    const known = checks.map((check, index) => (mode === "allow" ? [] : this.#findLimits(check, stages[index])));
+    // A name that the policy lacks could not be billed, so it is denied even under `allow`.
+    const named = defined.map((limits, index) => limits ?? (mode === "allow" ? undefined : known[index]));
+    const isInvalid = checks.some((check, at) => reportInvalidCost(check, named[at], known[at], !defined[at]));
+    const isExcluded = checks.map(({ cost }, index) => known[index]?.some((limit) => excludes(limit, cost)));
+    const isHopeless = checks.some((check, index) => {
+      if (isBlocked(check, Number.MAX_SAFE_INTEGER)) return true;
+      // Neither the `fallbackLimit` nor terms that expire show what the cluster will decide.
+      if (defined[index] === undefined) return false;
+      const isPermanent = stages[index]?.expiresTime === undefined;
+      return explainUnknownNames(check.cost, defined[index]) !== undefined || (isPermanent && isExcluded[index]);
+    });
     const deny = (outcome: Outcome, why = error): Decision => {
       this.warnings.recordCheck(outcome, why);
       return { result: isHopeless ? uncountedDenial("outage") : denyForNow() };
@@ -128,15 +135,17 @@ export class Fallback {
       if (isMetered) return deny("metered");
       const unknown = checks.find((_, index) => known[index] === undefined);
       if (unknown !== undefined) return deny("unknownPolicy", explainUnknownPolicy(unknown, error));
-      if (isHopeless) return deny("exhausted");
+      if (isExcluded.includes(true)) return deny("exhausted");
     }
     const limited = checks.map((check, index) => {
-      return { check, limits: mode === "allow" ? [] : known[index]!.filter(({ soft, metered }) => !soft && !metered) };
+      return { check, limits: known[index]!.filter(({ soft, metered }) => !soft && !metered) };
     });
     const { results: byLimit, hold } = this.counts.take(limited, nowMs, ttlMs ?? DEFAULT_TTL_MS);
     // `allow` returns the result in the guide's section "Error Handling".
-    const remaining = mode === "allow" ? 0 : Number.MAX_SAFE_INTEGER;
-    const unenforced: CheckResult = { allowed: true, remaining, resetTime: nowMs + 60_000 };
+    const unenforced: CheckResult =
+      mode === "allow"
+        ? { allowed: true, remaining: 0, resetTime: nowMs + 60_000 }
+        : { allowed: true, remaining: Number.MAX_SAFE_INTEGER, resetTime: nowMs };
     const results = byLimit.map((limits) => (limits.length === 0 ? unenforced : combineLimitResults(limits)));
     const { limits, ...summary } = strictest(results);
     const details = listsResults ? { results } : limits && { limits };
@@ -146,8 +155,8 @@ export class Fallback {
         if (metered?.length === 0) continue;
         const byDefault = mapCost(check.cost ?? 1, (amount) => (hasFailed ? 0 : amount));
         for (const cost of computeCharges(byDefault, actual, metered)) {
-          // If the names are not known to be valid, the cluster must be able to reject one without the others.
-          const parts = metered ? [cost] : splitByName(cost);
+          // If a commit's names are not known to be valid, the cluster must be able to reject one without the others.
+          const parts = metered || typeof actual !== "object" ? [cost] : splitByName(cost);
           for (const part of parts) this.reports?.add(check, part, nowMs, ctx, mayBeBilled && (undone ?? true));
         }
       }
@@ -179,30 +188,19 @@ export class Fallback {
     return limits.some((limit) => limit.metered && costForLimit(limit, cost ?? 1, 0) > 0);
   }
 
-  /**
-   * Returns true if the cluster is known to deny the check at any time. The `fallbackLimit` is no evidence of that.
-   * @param defined The limits of the check or of its policy, if they are known.
-   */
-  #isHopeless(check: Check, applied: Limit[] | undefined, defined: Limit[] | undefined): boolean {
-    if (defined === undefined) return false;
-    const isImpossible = (limit: Limit) =>
-      !limit.metered && !limit.soft && (limit.requests === 0 || exceedsCapacity(check.cost, limit));
-    const stages = [applied, this.#findLimits(check, Number.MAX_SAFE_INTEGER)];
-    return (
-      explainUnknownNames(check.cost, defined) !== undefined || stages.every((limits) => limits?.some(isImpossible))
-    );
-  }
-
   /** Returns true if the cluster is known to reject the check, because its own limits would leave it unbilled. */
   #bypassesMeteredPolicy({ type, config }: Check): boolean {
     if (type === undefined || config === undefined) return false;
     return this.#plans.get(toKey(type))?.limits?.some(({ metered }) => metered) ?? false;
   }
 
+  #findStage({ type, identifier, config }: Check, nowMs: number): Policy | undefined {
+    const stages = config ? undefined : this.#stages.get(toKey(type, identifier));
+    return stages?.find(({ expiresTime }) => nowMs < (expiresTime ?? Infinity));
+  }
+
   /** Returns the limits that apply to a check, or undefined if they are unknown. */
-  #findLimits({ type, identifier, config }: Check, nowMs: number): Limit[] | undefined {
-    const stages = this.#stages.get(toKey(type, identifier));
-    const stage = stages?.find(({ expiresTime }) => nowMs < (expiresTime ?? Infinity));
+  #findLimits({ type, config }: Check, stage: Policy | undefined): Limit[] | undefined {
     const listed = stage?.limits ?? (this.#plans.get(toKey(type, stage?.plan)) ?? this.#plans.get(toKey(type)))?.limits;
     const limits = config ?? listed?.map(withoutNulls) ?? this.#settings?.fallbackLimit;
     return limits && [limits].flat();
@@ -229,13 +227,14 @@ function explainUnknownPolicy({ type }: Check, error: unknown): string {
 
 /**
  * Returns true if the cluster would deny the cost regardless of its counters, and logs why.
- * @param defined The limits that the cost may name. They are undefined if the `fallbackLimit` applies.
+ * @param named The limits that the cost may name.
+ * @param isGuess Whether the `fallbackLimit` stands in for the policy.
  */
-function reportInvalidCost(check: Check, applied: Limit[] | undefined, defined: Limit[] | undefined): boolean {
-  if (applied === undefined) return false;
-  const exceeded = applied.find((limit) => exceedsCapacity(check.cost, limit));
-  const mistake = explainUnknownNames(check.cost, defined ?? applied) ?? explainExcess(check.cost, exceeded);
-  if (mistake !== undefined) logHopeless([check], defined ? mistake : `under fallbackLimit, ${mistake}`);
+function reportInvalidCost(check: Check, named: Limit[] | undefined, applied: Limit[] | undefined, isGuess: boolean) {
+  if (named === undefined) return false;
+  const exceeded = applied?.find((limit) => exceedsCapacity(check.cost, limit));
+  const mistake = explainUnknownNames(check.cost, named) ?? explainExcess(check.cost, exceeded);
+  if (mistake !== undefined) logHopeless([check], isGuess ? `under fallbackLimit, ${mistake}` : mistake);
   return mistake !== undefined || exceeded !== undefined;
 }
 
@@ -349,6 +348,11 @@ function withoutNulls(limit: Limit): Limit {
   return Object.fromEntries(Object.entries(limit).filter(([, value]) => value !== null)) as Limit;
 }
 
+/** Returns true if the limit denies this cost whatever it has counted. */
+function excludes(limit: Limit, cost: Check["cost"]): boolean {
+  return exceedsCapacity(cost, limit) || (limit.requests === 0 && !limit.soft && !limit.metered);
+}
+
 /** Returns true if the limit could never allow this cost. A plain number does not apply to a `concurrency` limit. */
 function exceedsCapacity(cost: Check["cost"], limit: Limit): boolean {
   if (limit.soft || limit.metered) return false;
@@ -361,12 +365,8 @@ function combineLimitResults(limits: LimitResult[]): CheckResult {
   return limits.length === 1 ? result : { ...result, limits };
 }
 
-/**
- * Returns the denial with the longest wait or, if all results are allowed, the result with the fewest remaining
- * requests.
- */
+/** Returns the first result with the longest stated wait, and among those with the fewest remaining requests. */
 function strictest<Result extends CheckResult>(results: readonly Result[]): Result {
-  const denials = results.filter(({ allowed }) => !allowed);
-  if (denials.length > 0) return denials.reduce((a, b) => (b.retryAfterMs! >= a.retryAfterMs! ? b : a));
-  return results.reduce((a, b) => (b.remaining < a.remaining ? b : a));
+  const waitMs = ({ retryAfterMs = 0 }: Result) => Math.min(retryAfterMs, RETRY_MS_MAX);
+  return results.reduce((a, b) => ((waitMs(b) - waitMs(a) || a.remaining - b.remaining) > 0 ? b : a));
 }

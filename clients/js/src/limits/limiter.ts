@@ -124,9 +124,10 @@ export class Limiter {
     this.#reservations = lanes.map(() => new Batcher(route, "reservations", this.#exchangeReservations));
   }
 
-  /** Decides a check, an atomic batch or a reservation, and calls `resolve` or `reject` once. */
-  decide(body: DecisionBody, options: SendOptions, resolve: Resolve, reject: (error: unknown) => void): void {
+  /** Decides a check, an atomic batch or a reservation, and calls `onResult` or `reject` once. */
+  decide(body: DecisionBody, options: SendOptions, onResult: Resolve, reject: (error: unknown) => void): void {
     const checks = "checks" in body ? body.checks : [body];
+    const resolve: Resolve = "checks" in body ? (result, held) => onResult(addResults(result, checks), held) : onResult;
     if (checks.some(({ cost }) => cost === null)) return resolve(uncountedDenial());
     const pending = new PendingDecision(this.fallback, body, options, resolve, reject);
     const { ctx, idempotencyKey } = options;
@@ -242,6 +243,13 @@ export class Limiter {
     ctx?.waitUntil(probed);
     return true;
   }
+}
+
+/** Repeats a denial for each of the checks, if it was made without consulting a limit. */
+function addResults(result: RateLimitResult, checks: readonly Check[]): RateLimitResult {
+  if (result.results !== undefined) return result;
+  const { counted, ...denial } = result;
+  return { ...result, results: checks.map(() => denial) };
 }
 
 /** Returns true if the fallback decides the check that has this reply. A denial by the cluster is a 429 too. */

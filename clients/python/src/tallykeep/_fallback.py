@@ -24,6 +24,10 @@ from .results import Decision, LimitDecision, Reason
 
 # The longest wait that a denial states, because the cluster may be back at any moment.
 RETRY_MS_MAX = 1_000
+# "allow" returns the result in the section "Error Handling" of the guide to Durable Objects.
+_ALLOWED_RESET_MS = 60_000
+# A plain check is never released, so it keeps a concurrency slot for a reservation's default ttl.
+_UNRESERVED_SLOT_MS = 60_000
 
 # What the outage's warning says about a check.
 _COUNTED = "allowed, and counted in this process"
@@ -134,16 +138,14 @@ class Fallback:
         set and the checks are allowed, also returns the claims to pass to :meth:`settle`.
 
         With ``report_after``, the usage is billed once that is done, and logged if it is cancelled.
-
-        Raises:
-            RequestError: a concurrency limit was checked without a reservation.
         """
         with self._lock:
             wall_ms = sum(read_clock())
             defined = [self._find_defined_limits(one) for one in checks]
             stages = [self._policies.find_stage(one, wall_ms) for one in checks]
             configs = list(map(self._find_applied_limits, checks, stages))
-            claims = [_build_claims(*one, ttl_ms or 0) for one in zip(checks, configs, strict=True)]
+            slot_ms = ttl_ms or _UNRESERVED_SLOT_MS
+            claims = [_build_claims(*one, slot_ms) for one in zip(checks, configs, strict=True)]
             blocked_ms = max(self._policies.measure_block_ms(one, wall_ms) for one in checks)
             refusal = self._explain_refusal(checks, configs)
         # This logs, and a log handler may call the client, so the lock must be free.
@@ -154,22 +156,20 @@ class Fallback:
         if waits_ms:
             self.warn(reason, _BLOCKED if is_blocked else _EXCLUDED)
             return deny("outage", len(checks), None if None in waits_ms else RETRY_MS_MAX), None
-        flat = [claim for each in claims for claim in each]
-        if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
-            message = "a concurrency limit needs a reservation: call reserve instead of check"
-            raise RequestError(message, status=400, code="reservation_required")
         if refusal is not None:
             self.warn(reason, refusal)
             return deny("outage", len(checks), RETRY_MS_MAX), None
         with self._lock:
             now_ms, epoch_ms = read_clock()
             if self._settings.fallback == "local":
+                flat = [claim for each in claims for claim in each]
                 limits, claimed = self._counts.try_count(flat, now_ms, epoch_ms)
                 rest = iter(limits)
                 decided = [[next(rest) for _ in each] for each in claims]
                 results = [_combine_limits(each, now_ms + epoch_ms) for each in decided]
             else:
-                results, claimed = [_combine_limits([], now_ms + epoch_ms)] * len(checks), []
+                allowed = Decision(True, 0, now_ms + epoch_ms + _ALLOWED_RESET_MS, counted=False)
+                results, claimed = [allowed] * len(checks), []
         decision = replace(_strictest(results), limits=(), results=tuple(results))
         if not decision.allowed:
             self.warn(reason, _EXHAUSTED)
@@ -227,10 +227,18 @@ class Fallback:
                 self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
 
     def _report_reserved(self, usage: Usage, cost: Cost | None, *, failed: bool) -> None:
-        check, billed = usage.check, _find_billed_cost(usage, cost, failed=failed)
-        # Names that only the commit has stated may be wrong, unless the policy is cached.
-        estimate = check.cost if isinstance(check.cost, int) and not failed else 0
-        self._report(usage, billed, estimate if isinstance(billed, dict) else 0)
+        billed = _find_billed_cost(usage, cost, failed=failed)
+        if usage.names or not isinstance(cost, dict) or not isinstance(billed, dict):
+            self._report(usage, billed)
+            return
+        # The policy is unknown. Only a number reaches the limits that the commit does not name, and
+        # it must not exceed the cost in any other.
+        reserved = usage.check.cost
+        common = min(reserved, *cost.values()) if isinstance(reserved, int) and not failed else 0
+        self._report(usage, common)
+        # The cluster must be able to reject one name without the others.
+        for name, amount in billed.items():
+            self._report(usage, {name: amount - common})
 
     def _report_unreserved(self, usages: list[Usage], cost: dict[str, int]) -> None:
         """Bills each limit to the one check that can have it. Each gets a charge of its own, so
@@ -242,14 +250,14 @@ class Fallback:
         for name, count in cost.items():
             owners = [one for one in usages if name in one.names or not one.names]
             if len(owners) == 1:
-                self._report(owners[0], {name: count}, 0)
+                self._report(owners[0], {name: count})
             else:
                 message = "for %r of the type %r, did not bill %s, which several checks may have"
                 check = usages[0].check
                 logger.error(message, check.identifier, check.type, {name: count})
 
-    def _report(self, usage: Usage, billed: Cost, estimate: int) -> None:
-        self._reports.charge(usage.check, billed, usage.time_ms, estimate, usage.after)
+    def _report(self, usage: Usage, billed: Cost) -> None:
+        self._reports.charge(usage.check, billed, usage.time_ms, usage.after)
 
     def renew(self, held: Held) -> int:
         """Keeps a local reservation's concurrency slots, and returns the milliseconds left."""
@@ -288,14 +296,15 @@ class Fallback:
         """Returns 0 if the limits could allow the check. Otherwise returns its retry time in
         milliseconds, which is None unless the limits are only a guess or are about to change.
         """
-        limits = defined or self._settings.fallback_limits
+        # A name that the policy lacks could not be billed, so it is denied even under "allow".
+        is_allow = self._settings.fallback == "allow"
+        limits = defined or (None if is_allow else self._settings.fallback_limits)
         source = "" if defined else " (in fallback_limit)"
         if limits is not None and (problem := explain_unknown_name(check.cost, limits)):
             log_invalid_cost([check], problem + source)
             return None if defined else RETRY_MS_MAX
-        allows_all = self._settings.fallback == "allow"
         for rule, _, cost in claims:
-            if cost > rule.capacity if rule.capacity else not allows_all:
+            if max(cost, 1) > rule.capacity:
                 if rule.capacity:
                     log_invalid_cost([check], _explain_excess(check, rule, cost) + source)
                 return None if defined and "expiresTime" not in stage else RETRY_MS_MAX
@@ -309,6 +318,8 @@ class Fallback:
 
     def _find_applied_limits(self, check: ValidCheck, stage: Stage) -> Config | None:
         """Returns the limits that decide a check, or None if they are unknown."""
+        if self._settings.fallback == "allow":
+            return ()
         plan = self._policies.find_limits(check.type, stage.get("plan"))
         limits = check.config or stage.get("limits") or plan
         return limits or self._find_defined_limits(check) or self._settings.fallback_limits
@@ -419,5 +430,7 @@ def _shorten_denial(decision: Decided, wall_ms: int) -> Decided:
 
 
 def _strictest(decisions: list[Decided]) -> Decided:
-    """Returns the decision with the longest wait, or else with the fewest remaining requests."""
-    return min(decisions, key=lambda one: (-(one.retry_after_ms or 0), one.remaining))
+    """Returns the decision with the longest stated wait, or else with the fewest requests left."""
+    return min(
+        decisions, key=lambda one: (-min(one.retry_after_ms or 0, RETRY_MS_MAX), one.remaining)
+    )

@@ -195,17 +195,16 @@ class Reports:
         self._log = ThrottledLog(logger, "charges that were not reported")
 
     def charge(
-        self, check: ValidCheck, cost: Cost, time_ms: int, estimate: int, after: Future[None] | None
+        self, check: ValidCheck, cost: Cost, time_ms: int, after: Future[None] | None
     ) -> None:
         """Enqueues a cost that the fallback has allowed, once its call is undone. If ``after`` is
-        cancelled instead, the cost may be billed already, and is only logged. If the cluster does
-        not know a name in ``cost``, ``estimate`` is charged instead.
+        cancelled instead, the cost may be billed already, and is only logged.
         """
         if any(cost.values()) if isinstance(cost, dict) else cost:
             second_ms = time_ms - time_ms % 1000
             charge: Json = {"type": check.type, "identifier": check.identifier, "cost": cost}
             # `unmarked` is the part of the cost that no line has marked as pending yet.
-            charge |= {"time": second_ms, "estimate": estimate, "unmarked": cost}
+            charge |= {"time": second_ms, "unmarked": cost}
             charge["entry"] = check.entry
             if after is None:
                 self._enqueue(charge)
@@ -297,7 +296,7 @@ class Reports:
             # Each entry has its own amounts, so this charge is never added to another.
             key = object()
         if total := self._sums.get(key):
-            for field in ("cost", "estimate", "unmarked"):
+            for field in ("cost", "unmarked"):
                 total[field] = _add_costs(total[field], charge[field])
         elif len(self._sums) < SUMS_MAX:
             self._sums[key] = charge
@@ -362,12 +361,7 @@ class Reports:
         finally:
             self._sending = []
         for charge, result in zip(batch, results, strict=True):
-            is_misnamed = isinstance(result, RequestError) and result.code == "unknown_limit"
-            if is_misnamed and (estimate := charge["estimate"]):
-                message = "did not bill %s, and will bill the reserved cost %d instead: %s"
-                logger.error(message, _encode_charge(charge).decode(), estimate, result)
-                self._add(charge | {"cost": estimate, "estimate": 0, "unmarked": estimate})
-            elif isinstance(result, Exception):
+            if isinstance(result, Exception):
                 self._give_up(charge, result, in_doubt=request.in_doubt or is_in_doubt(result))
 
     async def _resend_and_resolve(self, request: BatchRequest[Any], end_s: float) -> None:

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use crate::limits::check::Check;
 use crate::limits::limiter::{
-    Algorithm, Cost, Decision, Limit, LimitDecision, Period, Reason, rank,
+    Algorithm, Cost, Decision, Limit, LimitDecision, Period, REQUESTS_MAX, Reason, rank,
 };
 
 /// Maximum number of per-identifier counts, of shared counts, and of unsettled reservations, each.
@@ -338,7 +338,7 @@ fn build_decision(charges: &[LimitCharge], position: usize, now_ms: u64) -> Deci
     let limits: Vec<_> = own.map(of_limit).collect();
     let deciding =
         limits.iter().min_by_key(|one| rank(one.allowed, one.retry_after_ms, one.remaining));
-    let Some(one) = deciding else { return Decision::allow(&[], now_ms) };
+    let Some(one) = deciding else { return Decision::allow(REQUESTS_MAX, now_ms) };
     Decision {
         allowed: one.allowed,
         reason: one.reason,

@@ -27,6 +27,8 @@ use crate::outside::sanitize_name;
 /// Maximum number of cached policies. It applies separately to types with their plans, and to identifiers with terms.
 const POLICIES_MAX: usize = 10_000;
 const LOG_INTERVAL_MS: u64 = 10_000;
+/// [`Fallback::Allow`] returns the result in the section "Error Handling" of the guide to Durable Objects.
+const ALLOWED_RESET_MS: u64 = 60_000;
 /// The only limit that a response lists for a stage in which the identifier is blocked.
 const BLOCK: Limit = Limit::new(0, 1_000);
 
@@ -44,7 +46,7 @@ pub enum Fallback {
     /// soft limit to which no overage cap can apply: its checks are allowed, and billed afterwards.
     #[default]
     Local,
-    /// Every request is allowed, even during a flood, beyond an allowance or a cap, or from a blocked identifier.
+    /// No limit or block denies a request, even beyond an allowance or a cap, and `remaining` is 0. Usage is billed afterwards.
     Allow,
     /// Every request is denied.
     Deny,
@@ -207,23 +209,39 @@ impl FallbackLimiter {
     ) -> Result<(Decision, Option<String>)> {
         let memory = lock(&self.memory);
         let now_ms = self.now_ms();
-        let applied = |check| memory.find_applied_limits(check, now_ms);
-        let checks = group.checks.iter();
-        let checks: Vec<_> =
-            checks.map(|check| (check, applied(check).unwrap_or(&self.fallback_limits))).collect();
+        let is_allow = self.fallback == Fallback::Allow;
+        let applied = |check| match is_allow {
+            true => &[],
+            false => memory.find_applied_limits(check, now_ms).unwrap_or(&self.fallback_limits),
+        };
+        let checks: Vec<_> = group.checks.iter().map(|check| (check, applied(check))).collect();
         let excess = checks.iter().find_map(|(check, limits)| explain_excess(&check.cost, limits));
-        let unknown = group.checks.iter().find_map(|check| memory.find_unknown_name(check));
+        // A name that the policy lacks could not be billed, so it is denied even under `Allow`.
+        let unknown = checks.iter().find_map(|&(check, applied)| {
+            let stand_in = Some(applied).filter(|limits| !limits.is_empty());
+            check.cost.find_unknown_name(memory.find_defined_limits(check).or(stand_in)?)
+        });
+        let is_excluded = checks.iter().any(|(check, limits)| excludes(limits, &check.cost));
         let id = group.expiry.map(|_| Uuid::now_v7().to_string());
-        let deny = |verdict| (verdict, vec![Decision::deny(now_ms); checks.len()]);
         let block_end_ms = |check| self.blocks.find_end_ms(check, now_ms);
-        let (verdict, mut results) = match self.fallback {
+        let deny = |verdict| {
+            let is_hopeless = group.checks.iter().any(|check| {
+                memory.is_hopeless(check, now_ms) || block_end_ms(check) == Some(NEVER_MS)
+            });
+            let denial = match is_hopeless {
+                true => Decision::deny_forever(Reason::Outage, now_ms),
+                false => Decision::deny(now_ms),
+            };
+            (verdict, vec![denial; checks.len()])
+        };
+        let (verdict, results) = match self.fallback {
             _ if excess.is_some() => deny(Verdict::InvalidCost),
             Fallback::Fail => return Err(error),
             _ if unknown.is_some() => deny(Verdict::InvalidCost),
             Fallback::Deny => deny(Verdict::DeniedByFallback),
             Fallback::Allow => {
-                let results = checks.iter().map(|(_, limits)| Decision::allow(limits, now_ms));
-                (Verdict::Uncounted, results.collect())
+                let allowed = Decision::allow(0, now_ms + ALLOWED_RESET_MS);
+                (Verdict::Uncounted, vec![allowed; checks.len()])
             }
             Fallback::Local if group.checks.iter().any(|one| block_end_ms(one).is_some()) => {
                 deny(Verdict::Blocked)
@@ -234,21 +252,17 @@ impl FallbackLimiter {
             Fallback::Local if checks.iter().any(|(_, limits)| limits.is_empty()) => {
                 deny(Verdict::UnknownPolicy)
             }
+            Fallback::Local if is_excluded => deny(Verdict::OverLocalCount),
             Fallback::Local => {
                 let reservation = id.as_deref().zip(group.expiry.map(|(ttl_ms, _)| ttl_ms));
-                let results = self.counts().decide(&checks, reservation, now_ms);
+                let mut results = self.counts().decide(&checks, reservation, now_ms);
+                if results.iter().any(|result| !result.allowed) {
+                    results.iter_mut().for_each(|result| result.shorten_waits(now_ms));
+                }
                 (explain_counts(&checks, &results), results)
             }
         };
         let is_allowed = results.iter().all(|result| result.allowed);
-        if !is_allowed {
-            for (result, check) in results.iter_mut().zip(group.checks) {
-                match memory.is_hopeless(check, now_ms) || block_end_ms(check) == Some(NEVER_MS) {
-                    true => *result = Decision::deny_forever(Reason::Outage, now_ms),
-                    false => result.shorten_waits(now_ms),
-                }
-            }
-        }
         drop(memory);
         self.warn(verdict, &error);
         if let Some(reason) = excess.or(unknown.map(|name| format!("there is no limit {name:?}"))) {
@@ -303,8 +317,7 @@ impl FallbackLimiter {
         // Unlike `now_ms`, the system clock is still right after the machine was suspended.
         let time_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let identifier = check.identifier.to_string();
-        let usage =
-            Usage { type_, identifier, time_s, cost: check.cost.clone(), estimate: None, entry };
+        let usage = Usage { type_, identifier, time_s, cost: check.cost.clone(), entry };
         let limits = limits.unwrap_or(&self.fallback_limits);
         let metered = limits.iter().filter(|one| one.metered).filter_map(|one| one.name.clone());
         Some((usage, metered.collect()))
@@ -322,17 +335,25 @@ impl PolicyCache {
         self.plans.get(&self.key(check, plan))?.first()?.limits.as_deref()
     }
 
+    /// Returns the check's own limits, or else those of its policy. Terms never add or remove a limit.
+    fn find_defined_limits<'a>(&'a self, check: &'a Check<'_>) -> Option<&'a [Limit]> {
+        let own = Some(check.limits.as_slice()).filter(|limits| !limits.is_empty());
+        own.or_else(|| self.find_plan_limits(check, None))
+    }
+
+    /// Returns the stage of the identifier's terms that applies to `check` at `now_ms`.
+    fn find_stage(&self, check: &Check<'_>, now_ms: u64) -> Option<&Policy> {
+        let stages = self.stages.get(&self.key(check, Some(&check.identifier)))?;
+        let is_current = |one: &&Policy| one.expires_ms.is_none_or(|end_ms| now_ms < end_ms);
+        stages.iter().find(is_current).filter(|_| check.limits.is_empty())
+    }
+
     /// Returns the check's own limits, or else those that result from the identifier's terms at `now_ms`.
     fn find_applied_limits<'a>(&'a self, check: &'a Check<'_>, now_ms: u64) -> Option<&'a [Limit]> {
-        if !check.limits.is_empty() {
-            return Some(&check.limits);
-        }
-        let stages = self.stages.get(&self.key(check, Some(&check.identifier)));
-        let is_current = |one: &&Policy| one.expires_ms.is_none_or(|end_ms| now_ms < end_ms);
-        let own = stages.into_iter().flatten().find(is_current).and_then(|stage| {
+        let own = self.find_stage(check, now_ms).and_then(|stage| {
             stage.limits.as_deref().or_else(|| self.find_plan_limits(check, stage.plan.as_deref()))
         });
-        own.or_else(|| self.find_plan_limits(check, None))
+        own.or_else(|| self.find_defined_limits(check))
     }
 
     /// Returns true if allowing the check could exceed an allowance or a cap, or serve billable work for free. A node
@@ -351,22 +372,18 @@ impl PolicyCache {
 
     /// Returns true if the cluster is known to deny the check too, however long the caller waits.
     fn is_hopeless(&self, check: &Check<'_>, now_ms: u64) -> bool {
-        let denies =
-            |one: &Limit| is_hard(one) && check.cost.for_limit(one).max(1) > one.capacity();
-        let is_denied_at =
-            |at_ms| self.find_applied_limits(check, at_ms).unwrap_or_default().iter().any(denies);
-        // An override may end.
-        self.find_unknown_name(check).is_some() || (is_denied_at(now_ms) && is_denied_at(u64::MAX))
+        let Some(defined) = self.find_defined_limits(check) else { return false };
+        let is_permanent =
+            self.find_stage(check, now_ms).is_none_or(|one| one.expires_ms.is_none());
+        let applied = self.find_applied_limits(check, now_ms).unwrap_or_default();
+        check.cost.find_unknown_name(defined).is_some()
+            || (is_permanent && excludes(applied, &check.cost))
     }
+}
 
-    /// Returns a name in the cost that the cluster would not recognize. Terms never add or remove a limit. Returns
-    /// `None` if the policy is not cached.
-    fn find_unknown_name<'a>(&self, check: &'a Check<'_>) -> Option<&'a String> {
-        let Cost::ByName(costs) = &check.cost else { return None };
-        let own = Some(check.limits.as_slice()).filter(|limits| !limits.is_empty());
-        let known = own.or_else(|| self.find_plan_limits(check, None))?;
-        costs.keys().find(|name| !known.iter().any(|limit| limit.name.as_ref() == Some(name)))
-    }
+/// Returns true if one of `limits` denies `cost` whatever it has counted.
+fn excludes(limits: &[Limit], cost: &Cost) -> bool {
+    limits.iter().any(|one| is_hard(one) && cost.for_limit(one).max(1) > one.capacity())
 }
 
 /// Returns the verdict on `checks`, for which the local counts have returned `results`.

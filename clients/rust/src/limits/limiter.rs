@@ -256,6 +256,12 @@ impl Cost {
         self.get(limit.name.as_deref().unwrap_or_default())
     }
 
+    /// Returns a name in the cost that none of `limits` has.
+    pub(crate) fn find_unknown_name(&self, limits: &[Limit]) -> Option<&String> {
+        let Self::ByName(costs) = self else { return None };
+        costs.keys().find(|name| !limits.iter().any(|limit| limit.name.as_ref() == Some(name)))
+    }
+
     /// Returns the amount that a check counts against `limit`. A concurrency limit counts at most 1, whatever the cost.
     pub(crate) fn for_limit(&self, limit: &Limit) -> u64 {
         match (self, limit.algorithm) {
@@ -285,6 +291,19 @@ impl Cost {
             *cost = actual.get(name).unwrap_or(*cost);
         }
         Self::ByName(costs)
+    }
+
+    /// Like [`Self::settle`] under an unknown policy. Each name gets a cost of its own, so that the cluster can reject
+    /// one without the others.
+    pub(crate) fn settle_by_name(self, actual: &Self) -> Vec<Self> {
+        // Only a number reaches the limits that `actual` does not name, and it must not exceed the cost in any other.
+        let common = match (&self, actual) {
+            (Self::All(cost), Self::ByName(named)) => named.values().copied().fold(*cost, u64::min),
+            _ => 0,
+        };
+        let mut rest = self.settle(actual, &[]);
+        rest.amounts().for_each(|amount| *amount -= common);
+        once(Self::All(common)).chain(rest.split()).collect()
     }
 
     /// Returns the `later` cost. If both are costs by name, the names that it omits keep their amounts.
@@ -386,7 +405,7 @@ pub struct Decision {
     pub allowed: bool,
     /// Why the request is denied; `None` if it is allowed.
     pub reason: Option<Reason>,
-    /// Maximum number of requests that are allowed at once; 0 if the request is denied without consulting a limit.
+    /// Maximum number of requests that are allowed at once; 0 if no limit was consulted.
     #[serde(default)]
     pub limit: u64,
     /// How many more requests are allowed now.
@@ -442,11 +461,9 @@ impl Decision {
         Self { reason: Some(reason), reset_time_ms: now_ms, ..Self::default() }
     }
 
-    /// Creates a decision to allow that is not based on the cluster's count.
-    pub(crate) fn allow(limits: &[Limit], now_ms: u64) -> Self {
-        let enforced = limits.iter().filter(|limit| !limit.soft && !limit.metered);
-        let limit = enforced.map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
-        Self { allowed: true, limit, remaining: limit, reset_time_ms: now_ms, ..Self::default() }
+    /// Creates a decision to allow for which no limit was consulted.
+    pub(crate) fn allow(remaining: u64, reset_time_ms: u64) -> Self {
+        Self { allowed: true, remaining, reset_time_ms, ..Self::default() }
     }
 
     /// Shortens all times in a denial by the fallback to [`OUTAGE_WAIT_MS`].
@@ -468,13 +485,13 @@ impl Decision {
         let one =
             results.iter().min_by_key(|one| rank(one.allowed, one.retry_after_ms, one.remaining));
         let strictest = one.expect("a group has a check").clone();
-        if is_list { Self { results, ..strictest } } else { strictest }
+        if is_list { Self { results, limits: Vec::new(), ..strictest } } else { strictest }
     }
 }
 
-/// Returns a key that sorts the strictest decision first: the longest wait, or else the fewest requests left.
+/// Returns a key that sorts the strictest decision first: the longest stated wait, or else the fewest requests left.
 pub(crate) fn rank(is_allowed: bool, wait_ms: Option<u64>, remaining: u64) -> impl Ord {
-    (is_allowed, Reverse(wait_ms.unwrap_or(u64::MAX)), remaining)
+    (is_allowed, Reverse(wait_ms.unwrap_or(u64::MAX).min(OUTAGE_WAIT_MS)), remaining)
 }
 
 /// The response to `POST /refund`.

@@ -39,8 +39,6 @@ pub(crate) struct Usage {
     /// Periods begin at whole seconds, so a finer time would only prevent summing.
     pub(crate) time_s: u64,
     pub(crate) cost: Cost,
-    /// The reserved cost, if the names in `cost` may be wrong. It is billed if the cluster knows none of them.
-    pub(crate) estimate: Option<u64>,
     pub(crate) entry: AttachedEntry,
 }
 
@@ -68,44 +66,12 @@ impl Usage {
         PendingItem(Kind::Reports, Some(self.to_charge().into()))
     }
 
-    fn amounts(&mut self) -> impl Iterator<Item = &mut u64> {
-        self.cost.amounts().chain(&mut self.estimate)
-    }
-
     fn is_free(&mut self) -> bool {
-        self.amounts().all(|amount| *amount == 0)
+        self.cost.amounts().all(|amount| *amount == 0)
     }
 
     async fn send(self, calls: Arc<Calls>) {
-        match self.estimate {
-            Some(estimate) => self.send_by_name(calls, estimate).await,
-            None => self.into_item().send(calls, Response::error_for_status).await.unwrap_or(()),
-        }
-    }
-
-    /// Sends the usage with a charge for each name, so that a wrong name does not make the other ones free.
-    async fn send_by_name(self, calls: Arc<Calls>, estimate: u64) {
-        let to_item = |cost: &Cost| Self { cost: cost.clone(), ..self.clone() }.into_item();
-        let find_rejection = |response: &Response| match response.error_for_status() {
-            Err(error) if error.code() == Some("unknown_limit") => Ok(Some(error)),
-            result => result.map(|()| None),
-        };
-        let parts = self.cost.split();
-        let charges = parts.iter().map(|part| to_item(part).send(calls.clone(), find_rejection));
-        let (mut billed, mut rejected, mut reason) = (Vec::new(), Vec::new(), None);
-        for (part, result) in parts.iter().zip(join_all(charges).await) {
-            // An undelivered charge has been logged already.
-            let Some(rejection) = result else { continue };
-            if rejection.is_some() { &mut rejected } else { &mut billed }.push(part.clone());
-            reason = reason.or(rejection);
-        }
-        let Some(reason) = reason else { return };
-        if rejected == parts && estimate > 0 {
-            let sent = to_item(&estimate.into()).send(calls, Response::error_for_status).await;
-            billed.extend(sent.map(|()| estimate.into()));
-        }
-        let subject = format!("{:?} (type {:?}) in an outage", self.identifier, self.type_);
-        log_partial_bill(&subject, &describe_parts(&billed), &rejected, &reason);
+        self.into_item().send(calls, Response::error_for_status).await;
     }
 
     /// Adds the usage to its sum, which a task sends.
@@ -115,10 +81,10 @@ impl Usage {
         }
         let take_serial = || calls.reports.next_serial.fetch_add(1, Ordering::Relaxed);
         let mut key = (self.clone(), (!self.entry.is_empty()).then(take_serial));
-        key.0.amounts().for_each(|amount| *amount = 0);
+        key.0.cost.amounts().for_each(|amount| *amount = 0);
         let mut open = lock(&calls.reports.open);
         if let Some(sum) = open.get_mut(&key) {
-            let pairs = sum.amounts().zip(self.amounts());
+            let pairs = sum.cost.amounts().zip(self.cost.amounts());
             pairs.for_each(|(sum, amount)| *sum = REQUESTS_MAX.min(*sum + *amount));
         } else if calls.reports.pending.receiver_count() >= UNREPORTED_MAX {
             drop((open, self.into_item()));

@@ -172,22 +172,21 @@ impl Settlement {
         // The handle is gone, so even a commit that is rejected must free the slot.
         calls.local.counts().settle(key, actual.as_ref(), calls.local.now_ms());
         stated.iter().try_for_each(|stated| self.validate_locally(stated))?;
-        let are_names_known = matches!(self.location, Location::Fallback { names: Some(_), .. });
         let mut billed = Vec::new();
         for (mut usage, metered) in self.add_unreserved(bills) {
             // Failed work bills only its recorded cost, even if the names of its metered limits are unknown.
             if self.action == Action::CommitFailed {
                 usage.cost.amounts().for_each(|amount| *amount = 0);
             }
-            // Neither a policy nor the reserved cost confirms these names, so the charge may be rejected.
-            if let (Cost::All(reserved), Some(Cost::ByName(_))) = (&usage.cost, &stated) {
-                usage.estimate = (!are_names_known).then_some(*reserved);
-            }
-            let cost = match &stated {
-                Some(actual) => usage.cost.settle(actual, &metered),
-                None => usage.cost,
+            let costs = match &stated {
+                Some(actual @ Cost::ByName(_)) if metered.is_empty() => {
+                    usage.cost.clone().settle_by_name(actual)
+                }
+                Some(actual) => vec![usage.cost.clone().settle(actual, &metered)],
+                None => vec![usage.cost.clone()],
             };
-            billed.push(Usage { cost, entry: self.entry.clone(), ..usage });
+            usage.entry = self.entry.clone();
+            billed.extend(costs.into_iter().map(|cost| Usage { cost, ..usage.clone() }));
         }
         Ok(billed)
     }
@@ -210,8 +209,6 @@ impl Settlement {
                 [at] => {
                     let usage = &mut bills[at].0;
                     usage.cost = usage.cost.clone().merge([(name.as_str(), 0)].into());
-                    // Without the policy, the name may be wrong, and must not make the other ones free.
-                    usage.estimate = names.is_none().then_some(0);
                 }
                 _ => log_partial_bill(
                     &format!("the reservation {} in an outage", json!(self.reserved)),
