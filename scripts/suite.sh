@@ -32,6 +32,15 @@ install_python_client() {
   "$python" -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --force-reinstall clients/python
 }
 
+# Prepares all three clients. The arguments select the Rust client's examples, which are built in $examples.
+install_clients() {
+  local profile=${TALLYKEEP_PROFILE:-dev}
+  npm_install clients/js
+  install_python_client python
+  scripts/cargo.sh build --locked --profile "$profile" "$@"
+  examples=$target/${profile/#dev/debug}/examples
+}
+
 # Ensures that the program $1 is on the PATH. If the program is missing, installs the conda-forge package $2.
 need() {
   have "$1" || conda_install "$1" "$2" || fail "$1 is needed, or micromamba to install it"
@@ -62,18 +71,12 @@ END
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|python-newest|flood|queues|conformance|ui|chaos|disks|evidence|openapi|generated|litellm|proxies|shipper|import|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
+[[ $suite =~ ^(js|python|python-newest|scenarios|flood|queues|conformance|ui|chaos|disks|evidence|openapi|generated|litellm|proxies|shipper|import|bucket|monitoring|helm|install|volume|soak|year|disaster|upgrade)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [[ ! $suite =~ ^(helm|volume|soak)$ ]] || need_program release
 # Keep these suites' temporary files on disk, because they are too large for /dev/shm.
 [[ ! $suite =~ ^(volume|soak)$ ]] || export TMPDIR=${TMPDIR:-/var/tmp}
-if [ "$suite ${1:-}" = "disaster benchmark" ]; then
-  need_program release
-  # Keep the nodes' data on disk, because a sync is a large part of a write's latency.
-  export TMPDIR=${TMPDIR:-$target/tmp}
-  mkdir -p "$TMPDIR"
-fi
 [ "$suite" = monitoring ] || need_program "${TALLYKEEP_PROFILE:-dev}"
 keep_temporary_files_in_memory
 
@@ -102,12 +105,12 @@ case $suite in
     cd clients/python
     "$python" -m pytest "${parallel[@]}" --override-ini testpaths=tests "$@"
     ;;
+  scenarios)
+    install_clients --example driver
+    RUST_DRIVER=$examples/driver PYTHONPATH=$PWD/clients/python/tests pytest_in scenarios "$@"
+    ;;
   flood)
-    npm_install clients/js
-    install_python_client python
-    profile=${TALLYKEEP_PROFILE:-dev}
-    scripts/cargo.sh build --locked --profile "$profile" --example flood --example seller
-    examples=$target/${profile/#dev/debug}/examples
+    install_clients --example flood --example seller
     RUST_SHOP=$examples/flood RUST_SELLER=$examples/seller pytest_in flood "$@"
     ;;
   queues)
@@ -206,14 +209,9 @@ case $suite in
   disaster)
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the page on disasters: the test needs root, on Debian" && exit; fi
     isolated=(unshare --net --mount --pid --kill-child --mount-proc)
-    if [ "${1:-}" = benchmark ]; then
-      python_install "$target/disaster" tests/e2e/disaster/requirements.txt
-      "${isolated[@]}" "$target/disaster/bin/python" tests/e2e/disaster/benchmark.py "${@:2}"
-    else
-      need minio minio-server=2025.01.20.14.49.07
-      bwrap=$(debian_program bubblewrap usr/bin/bwrap) || fail "bubblewrap is needed"
-      PATH=$PATH:${bwrap%/*} pytest_in disaster -s "$@"
-    fi
+    need minio minio-server=2025.01.20.14.49.07
+    bwrap=$(debian_program bubblewrap usr/bin/bwrap) || fail "bubblewrap is needed"
+    PATH=$PATH:${bwrap%/*} pytest_in disaster -s "$@"
     ;;
   helm)
     if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the Helm chart: the test needs root, on Debian" && exit; fi

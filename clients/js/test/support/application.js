@@ -20,7 +20,7 @@ const ROUTES = {
     const { url, scenarios, killUrl } = await request.json();
     const killLeader = async () => (await fetch(killUrl)).text();
     const connect = () => new Client({ url, timeoutMs: 60_000 });
-    prepared = { client: connect(), secondClient: connect(), scenarios, killLeader };
+    prepared = { client: connect(), scenarios, killLeader };
   },
   // This route tests for a Deno bug that delays `setImmediate` callbacks (denoland/deno#34369). Reading a request body
   // would hide the bug, so the scenario's name is passed in the URL.

@@ -11,12 +11,11 @@ const FAILURE = new Error("the work failed");
 /**
  * Runs the steps of a scenario with a new random identifier. Throws if a step's result differs from its expected
  * result.
- * @param secondClient The client that receives a reservation's id in the step `handOver`.
  * @param killLeader An async function that kills the cluster's leader. Only the step `loseLeader` calls it.
  * @param ctx The execution context of the current request, if the scenario runs in a Worker.
  */
-export function runScenario(client, steps, { secondClient, killLeader, ctx } = {}) {
-  return runSteps(steps, { client, secondClient, killLeader, ctx, identifier: crypto.randomUUID(), reservations: {} });
+export function runScenario(client, steps, { killLeader, ctx } = {}) {
+  return runSteps(steps, { client, killLeader, ctx, identifier: crypto.randomUUID(), reservations: {} });
 }
 
 async function runSteps(steps, run) {
@@ -42,7 +41,7 @@ async function runStep(step, run) {
 async function perform({ call, on, args = {}, steps = [] }, run) {
   const { client, identifier, ctx } = run;
   if (call === "sleep") return new Promise((resolve) => setTimeout(resolve, args.durationMs));
-  if (call === "handOver") return { reservation: run.secondClient.reservation(run.reservations[on].id, { ctx }) };
+  if (call === "handOver") return { reservation: client.reservation(run.reservations[on].id, { ctx }) };
   if (call === "finish") return run.reservations[on].run(() => runSteps(steps, run));
   if (on !== undefined) return useReservation(run.reservations[on], call, args);
   if (call === "loseLeader") return loseLeader(args, steps, run);

@@ -18,7 +18,6 @@ mod nodes;
 mod outages;
 mod pending;
 mod reservations;
-mod scenarios;
 #[path = "../../../../tests/support/seeded.rs"]
 mod seeded;
 mod selling;
