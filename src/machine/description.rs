@@ -146,17 +146,17 @@ impl Command {
             Self::Several { operations, .. } => (1, operations),
             // A node that does not support the new version must stop here.
             Self::Raise { version } => (*version, &[]),
+            Self::Seed(seed)
+                if seed.file.default_quotas.values().any(|quota| quota.retention_ms.is_some()) =>
+            {
+                (SINCE_0_7, &[])
+            }
             // A new cluster must log its first metered policies.
             Self::Seed(seed) if seed.file.policies.iter().any(|it| it.author.is_some()) => {
                 (SINCE_0_6, &[])
             }
             Self::Cancel(cancellation) => (SINCE_0_7, &cancellation.operations),
             Self::Configure { settings, .. } if settings.list_own_retentions().next().is_some() => {
-                (SINCE_0_7, &[])
-            }
-            Self::Seed(seed)
-                if seed.file.default_quotas.values().any(|quota| quota.retention_ms.is_some()) =>
-            {
                 (SINCE_0_7, &[])
             }
             Self::Seed(_)
