@@ -53,6 +53,19 @@ async fn denials_of_customers_outlast_a_flood_and_a_restart_and_the_flood_is_cou
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_stores_its_denials_if_all_stop_at_once() {
+    let mut cluster = TestCluster::start().await;
+    cluster.command_ok("policy put api 0/1h").await;
+    for id in 1..=3 {
+        let checks = json!({"checks": [{"type": "api", "identifier": "acme"}]});
+        assert_eq!(cluster.api().post(id, "/check/batch", checks.to_string()).await.status, 200);
+    }
+    cluster.terminate_all().await;
+    cluster.start_all().await;
+    assert_eq!(count_denials(cluster.api(), json!({"type": "api"})).await["sum"], 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_command_lists_whom_each_limit_on_trial_would_have_denied() {
     let cluster = TestCluster::start_single().await;
     cluster.command_ok("policy put api low=1/1h,soft high=2/1h,soft").await;

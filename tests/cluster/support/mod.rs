@@ -386,6 +386,11 @@ impl TestCluster {
         self.node(id).terminate().await
     }
 
+    /// Sends SIGTERM to all nodes at once, and waits for them to exit.
+    pub async fn terminate_all(&mut self) {
+        futures_util::future::join_all(self.nodes.iter_mut().map(|node| node.terminate())).await;
+    }
+
     /// Suspends a node's process with SIGSTOP, and waits until it has stopped.
     pub fn pause(&mut self, id: u64) {
         self.node(id).pause();
