@@ -11,6 +11,7 @@ import sys
 import threading
 
 from support.either import open_client
+
 from tallykeep import AuditLog, Check, Client, Limit, OutageError, ReservationError
 
 
