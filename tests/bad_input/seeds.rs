@@ -23,12 +23,12 @@ use tallykeep_machine::limits::limiter::{
 use tallykeep_machine::limits::plan::PlanRecord;
 use tallykeep_machine::limits::terms::TermsRecord;
 use tallykeep_machine::{
-    Batch, ChangeGrant, Check, CheckLimits, Command, Decision, GrantAction, Group, GroupOutcome,
-    IdempotencyKey, Import, ImportStatus, ImportedEntry, KeySettings, LimitDecision, LimiterSize,
-    Machine, Namespace, NamespaceSize, NewEntry, NewGrant, ObjectRecord, ObjectState, Operation,
-    OperationResult, Outcome, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope, Rejection, Reset,
-    SetPlan, SetPolicy, SetTerms, Settings, SettingsRecord, Shard, ShardRef, SteadyMs, Table,
-    TickStats, View, keys,
+    Batch, ChangeGrant, Check, CheckLimits, Command, Decision, Demand, GrantAction, Group,
+    GroupOutcome, IdempotencyKey, Import, ImportStatus, ImportedEntry, KeySettings, LimitDecision,
+    LimiterSize, Machine, Namespace, NamespaceSize, NewEntry, NewGrant, ObjectRecord, ObjectState,
+    Operation, OperationResult, Outcome, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope,
+    Rejection, Reset, SetPlan, SetPolicy, SetTerms, Settings, SettingsRecord, Shard, ShardRef,
+    SteadyMs, Table, TickStats, View, keys,
 };
 use tallykeep_memory::Memory;
 use tallykeep_peer::{Identity, Start};
@@ -340,8 +340,8 @@ fn messages() -> Vec<Seed> {
         reported_addresses: members(),
         release: "0.6.0".to_owned(),
         took_over: false,
-        demands: None,
-        snapshot_missing_bytes: None,
+        demands: Some([Demand::Retention(9), Demand::Archive("a".to_owned())].into()),
+        snapshot_missing_bytes: Some(7),
         version_max: 3,
         join: JoinReport {
             folder: 0xa5,

@@ -78,6 +78,35 @@ fn redact(server: &mut Server, name: &str, entry: RedactedEntry) -> RedactStatus
     statuses[0]
 }
 
+/// Returns a Raft log with own retentions, a hold for one namespace and denials, for the samples of a release.
+pub(super) fn build_log() -> Vec<Batch> {
+    let names = ["held", "bank", "brief", "shop", denials::NAME];
+    let mut server = Server::new(START_MS);
+    configure(&mut server, 3, &[("bank", 6), ("brief", 1), (denials::NAME, 2)], false);
+    set_hold(&mut server, Some("held"));
+    for name in names {
+        let entry = log(&mut server, name);
+        redact(&mut server, name, entry);
+    }
+    for day in 1..8 {
+        go_to_day(&mut server, day);
+        for name in names {
+            log(&mut server, name);
+        }
+    }
+    assert_eq!(names.map(|name| count_logs(&server, name)), [8, 6, 1, 3, 2]);
+    assert!(server.rows.get(Table::Register, keys::SWEEPS).unwrap().is_some());
+    configure(&mut server, 3, &[], false);
+    go_to_day(&mut server, 8);
+    // The hold rejects the first of these. Shards are numbered in the order of their first entries.
+    for (name, shard) in [("held", 1), ("bank", 2)] {
+        let entries = vec![ArchivedEntry { index: 0, id: "a".to_owned(), at_ms: START_MS }];
+        server.send(Operation::RedactArchivedIn(namespace(name).id(), shard, entries));
+    }
+    set_hold(&mut server, None);
+    server.applied
+}
+
 #[test]
 fn each_namespace_expires_by_its_own_retention_also_after_that_changes() {
     let mut server = Server::new(START_MS);

@@ -106,6 +106,74 @@ pub async fn store_samples(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     exchanges
 }
 
+/// Like [`store_samples`], for the data that 0.7.0 adds. Requires a new cluster, because an upgraded
+/// one rejects these commands until it has switched.
+pub async fn store_samples_since_0_7(api: &Api, node: u64) -> Vec<Exchange> {
+    let send = async |request: &str, body| Exchange::new(request, body).send(api, node).await;
+    let hold = json!({"reason": "a case", "startTime": 0, "endTime": 1, "binding": "AUDIT_LOGGER"});
+    api.put(node, "/admin/legal-holds/one-binding", &hold).await;
+    let retentions = json!({"bindingRetentionsMs": {"AUDIT_LOGGER": 90 * DAY_MS}, "denialRetentionMs": 9 * DAY_MS});
+    send("POST /admin/settings", retentions.clone()).await;
+    // The whole response has a revision, which a later release may raise when it starts.
+    let mut exchanges = vec![Exchange { response: retentions, ..Exchange::get("/admin/settings") }];
+    let mut requests = store_itemized_bill(api, node).await;
+    requests.extend(store_strict_counts_and_denial(api, node).await);
+    for request in requests {
+        exchanges.push(request.record(api, node).await);
+    }
+    exchanges
+}
+
+/// Bills a cancelled check, a charge, a refund and a commit, each with an entry.
+async fn store_itemized_bill(api: &Api, node: u64) -> Vec<Exchange> {
+    let send = async |request: &str, body| Exchange::new(request, body).send(api, node).await;
+    let anchor_ms = read_clock_ms(api, node).await / 1000 * 1000 - DAY_MS;
+    let limit = json!({"name": "tokens", "requests": 100, "period": "month", "anchorTime": anchor_ms, "metered": true});
+    api.put(node, "/admin/policies/items", &json!({"limits": [limit]})).await;
+    let entry = json!({"type": "item", "details": {"call": 17}});
+    let bill = |field: &str, units: u64| json!({"type": "items", "identifier": "acme", field: units, "entry": entry});
+
+    // A key belongs to its token, and each test cluster has another operator's token.
+    let token = json!({"name": "items", "scopes": ["check", "log"]});
+    let token = send("POST /admin/tokens", token).await;
+    let with_key = |request: &str| Exchange {
+        token: Some(token["token"].as_str().unwrap().to_owned()),
+        idempotency_key: Some("cancelled;ttl=600".to_owned()),
+        ..Exchange::new(request, bill("cost", 40))
+    };
+    with_key("POST /check").send(api, node).await;
+    let cancellation = with_key("POST /check/cancel");
+    assert_eq!(cancellation.send(api, node).await["results"][0]["found"], true);
+
+    send("POST /charge", bill("cost", 20)).await;
+    send("POST /refund", bill("amount", 5)).await;
+    let reserved = send("POST /reserve", json!({"type": "items", "identifier": "acme"})).await;
+    let commit = format!("POST /reservations/{}/commit", reserved["reservation"].as_str().unwrap());
+    send(&commit, json!({"cost": 7, "entry": entry})).await;
+    let entries = Exchange::new("POST /query", json!({"type": "item"}));
+    assert_eq!(entries.send(api, node).await["entries"].as_array().unwrap().len(), 5);
+    // The cancellation comes first, so that the others would show a second refund.
+    vec![cancellation, entries, Exchange::get("/usage?type=items&identifier=acme")]
+}
+
+/// Counts strict checks in two windows of one identifier, and stores a denial of it.
+async fn store_strict_counts_and_denial(api: &Api, node: u64) -> Vec<Exchange> {
+    let check = |days: u64, cost: u64| {
+        let config = json!({"requests": 5, "windowMs": days * DAY_MS});
+        let body = json!({"type": "strict", "identifier": "trudy", "config": config, "cost": cost, "strict": true});
+        Exchange::new("POST /check", body)
+    };
+    for (days, cost, is_allowed) in [(1, 2, true), (2, 4, true), (2, 3, false)] {
+        assert_eq!(check(days, cost).send(api, node).await["allowed"], is_allowed);
+    }
+    // A redaction makes the node store its denials now, instead of at the end of the minute.
+    let dry_run = json!({"userId": "trudy", "reason": "requested", "dryRun": true});
+    Exchange::new("POST /admin/redactions", dry_run).send(api, node).await;
+    let stored = Exchange::new("POST /query?binding=tallykeep.denials", json!({"userId": "trudy"}));
+    assert_eq!(stored.send(api, node).await["entries"][0]["action"], "denied");
+    vec![check(1, 0), check(2, 0), stored, Exchange::get("/admin/denials?identifier=trudy")]
+}
+
 async fn read_clock_ms(api: &Api, node: u64) -> u64 {
     api.get_json(node, "/admin/clock").await["time"].as_u64().unwrap()
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use tallykeep_primitives::month::Month;
 
 use super::backup::restore_nodes;
-use super::exchanges::{Exchange, store_samples};
+use super::exchanges::{Exchange, store_samples, store_samples_since_0_7};
 use crate::audit::archive::wait_files_containing;
 use crate::support::{Ports, Setup, Shim, TestCluster, now_ms, run, wait_until};
 
@@ -229,6 +229,7 @@ async fn write_samples_to(release: &Path) {
     // SST files, while most of the second set is only in the Raft log.
     let mut exchanges = store_samples(&api, 1, "first").await;
     exchanges.extend(store_samples(&api, 1, "second").await);
+    exchanges.extend(store_samples_since_0_7(&api, 1).await);
     // `store_samples` cannot list the month, because it also runs on upgraded data, which has no figures for it.
     let month = format!("/grants?type=first&month={}", Month::containing(now_ms()));
     for path in ["/admin/legal-holds", &month] {
@@ -262,6 +263,8 @@ async fn write_samples_to(release: &Path) {
 
     let archive = dir.join("archive");
     fs::create_dir(&archive).unwrap();
+    // The binding's own retention would keep its entries out of the archive.
+    cluster.command_ok("settings set --binding AUDIT_LOGGER --retention none --yes").await;
     let options = "--retention 1s --usage-retention 1s --yes";
     cluster
         .command_ok(&format!("settings set --archive file://{} {options}", archive.display()))

@@ -15,8 +15,10 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// A limiter whose name does not contain the type of its requests.
 const JOBS: &str = "/do/RATE_LIMITER/name/jobs";
 
-fn setup() -> Setup {
-    Setup { tokens: true, ..Setup::default() }
+/// Returns the setup of a sample's nodes. Samples before 0.7.0 have no settings of their own.
+fn setup(sample: &Path) -> Setup {
+    let settings = fs::read_to_string(sample.join("settings.toml")).unwrap_or_default();
+    Setup { tokens: true, settings, ..Setup::default() }
 }
 
 async fn send(api: &Api, request: &str, body: Value) -> Value {
@@ -33,12 +35,13 @@ async fn three_nodes_of_each_release_keep_their_caps_blocks_and_reservations() {
     write_sample_to(this_build.path()).await;
     for release in find_releases(SAMPLE).into_iter().chain([this_build.path().into()]) {
         let sample = release.join(SAMPLE);
-        let mut cluster = TestCluster::prepare(setup());
+        let mut cluster = TestCluster::prepare(setup(&sample));
         for id in cluster.ids() {
             unpack(&sample.join(format!("data{id}.tar.gz")), cluster.dir());
         }
         Responses::assert_repeated(&mut cluster, &sample.join("recorded.json")).await;
         let api = cluster.api();
+        assert!(!api.has_finding(1, "retention_disputed").await, "the files stay overruled");
         let ids = fs::read(sample.join("reservations.json")).unwrap();
         let [open, expired, slot]: [String; 3] = serde_json::from_slice(&ids).unwrap();
 
@@ -68,8 +71,11 @@ async fn write_samples_of_three_nodes_for_this_release() {
 async fn write_sample_to(release: &Path) {
     let sample = release.join(SAMPLE);
     fs::create_dir(&sample).expect("samples are never replaced");
-    let mut cluster = TestCluster::start_as(setup()).await;
+    // A demand stays overruled only while a file makes it, so the sample includes that line.
+    fs::write(sample.join("settings.toml"), "retention = \"365d\"\n").unwrap();
+    let mut cluster = TestCluster::start_as(setup(&sample)).await;
     let api = cluster.api().clone();
+    cluster.command_ok("settings set --retention 30d --yes").await;
 
     let mut requests = store_caps(&api).await;
     requests.extend(store_blocks(&api).await);

@@ -147,10 +147,13 @@ fn period_ended_by_a_new_billing_period_states_the_last_plan_even_without_a_requ
 }
 
 /// Generates the Raft logs of random scenarios, for the samples of a release.
-pub(crate) fn logs() -> impl Strategy<Value = Vec<Batch>> {
-    (start_ms(), scenario()).prop_map(|(start_ms, (policy, steps))| {
+pub(crate) fn logs(attaches_entries: bool) -> impl Strategy<Value = Vec<Batch>> {
+    (start_ms(), scenario()).prop_map(move |(start_ms, (policy, steps))| {
         let mut oracle = Oracle::new(start_ms, &policy).unwrap();
+        oracle.server.attaches_entries = attaches_entries;
         steps.into_iter().try_for_each(|step| oracle.step(step)).unwrap();
+        // The entries need not add up, because Envoy's calls and expiries have none.
+        oracle.server.attaches_entries = false;
         oracle.verify_usage_log().unwrap();
         oracle.server.applied
     })

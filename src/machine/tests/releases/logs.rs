@@ -14,8 +14,8 @@ use super::{ADVICE, read_samples, write_sample};
 use crate::tests::batches::{BatchDraft, Sender, TTL_MS, drafts};
 use crate::tests::golden::{list_scripts, run_script};
 use crate::tests::memory::Memory;
-use crate::tests::oracle;
 use crate::tests::server::Server;
+use crate::tests::{oracle, retention};
 use crate::*;
 
 /// The batches that one test case applied, and the resulting state hash. Both are hex-encoded.
@@ -128,9 +128,11 @@ fn write_samples() {
     let is_released = |batch: &Batch| Batch::decode(&batch.encode(), VERSION_MAX).is_ok();
     cases.retain(|(_, batches)| batches.iter().all(is_released));
     cases.push(("every operation".to_owned(), send_every_operation()));
+    cases.push(("own retentions".to_owned(), retention::build_log()));
     cases.extend(draw("random batches", 8, drafts(2 * TTL_MS).prop_map(send_drafts)));
     cases.extend(draw("limit scenario", 25, oracle::logs()));
-    cases.extend(draw("billing scenario", 80, oracle::billing::logs()));
+    cases.extend(draw("billing scenario", 80, oracle::billing::logs(false)));
+    cases.extend(draw("itemized billing scenario", 20, oracle::billing::logs(true)));
 
     let groups = vec![Group::outside_session(vec![Command::Raise { version: VERSION_MAX }])];
     let raise = Batch { at_ms: SteadyMs::ZERO, random: [0; RANDOM_BYTES], groups };
