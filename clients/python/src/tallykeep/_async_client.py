@@ -80,8 +80,9 @@ class AsyncClient:
             timeout_s: total time for a call, including retries: 0.001 to 600 seconds.
             fallback: how to decide a check if the cluster returns no decision. ``"local"`` counts
                 rate limits in this process, and denies a check that consults a metered limit,
-                unless that is soft and no cap can apply to it. ``"allow"`` allows every check,
-                even of a blocked identifier, and ``"deny"`` denies every check.
+                unless that is soft and no cap can apply to it. ``"allow"`` applies no limit or
+                block, and bills the usage afterwards, so a cost must still name known limits.
+                ``"deny"`` denies every check.
             fallback_limit: the limit that ``"local"`` applies to a type whose policy this client
                 has not received yet. If omitted, such checks are denied.
             limiter_binding: the binding of the limiters, if it is not the default binding.

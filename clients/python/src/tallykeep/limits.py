@@ -126,6 +126,9 @@ def _peek(check: Callable[..., T], key: str) -> T:
 
 
 def _used_requests(decision: Decision) -> int:
+    # The fallback "allow" applies no limit, so its `remaining` of 0 is not a count.
+    if decision.allowed and not decision.counted and decision.limit is None:
+        return 0
     # A denied amount is not counted, so the count alone would let the library allow it.
     return REQUESTS_MAX - decision.remaining if decision.allowed else REQUESTS_MAX
 

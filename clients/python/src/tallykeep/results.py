@@ -124,7 +124,7 @@ class Decision(_Verdict):
 
     allowed: bool
     remaining: int
-    """Number of additional requests that would be allowed now."""
+    """Number of additional requests that would be allowed now. 0 under the fallback "allow"."""
     reset_time_ms: int
     """When the full limit is available again, in milliseconds since the Unix epoch."""
     retry_after_ms: int | None = None
