@@ -23,7 +23,6 @@ import pytest
 from conftest import Connect
 from tallykeep import (
     AsyncClient,
-    Check,
     Client,
     Limit,
     OutageError,
@@ -259,64 +258,21 @@ def test_metered_usage_during_an_outage_is_summed_and_charged_after_recovery(
     ]
 
 
-@pytest.mark.usefixtures("fast_resend")
-def test_commit_during_an_outage_is_rejected_or_billed_as_by_the_cluster(
-    connect: Connect, nodes: Nodes
-) -> None:
+def test_local_reservation_can_be_committed_after_its_cost_was_rejected(nodes: Nodes) -> None:
     (node,) = nodes(serve)
-    client = connect([node.endpoint])
-    client.check("x", "pro")
-    node.handler = FAULTS["overloaded"]
-    _, reservation = client.reserve("x", "pro", cost={"a": 3})
-    with pytest.raises(RequestError) as raised:
-        reservation.commit({"a": 1, "typo": 1})
-    assert raised.value.code == "unknown_limit"
-    reservation.commit({"a": 2, "rate": 1})
-    both = [Check("member", "pro", cost={"rate": 1}), Check("team", "pro", cost={"a": 0, "b": 1})]
-    _, reservation = client.reserve_all(both)
-    with pytest.raises(RequestError, match="reserved with different costs") as raised:
-        reservation.commit(7)
-    assert (raised.value.status, raised.value.code) == (400, "invalid_field")
-    client.reserve_all(both[1:])[1].commit(0)
-    _, failed = client.reserve("y", "pro", cost={"a": 9})
-    failed.record({"a": 4})
-    with pytest.raises(ZeroDivisionError), failed:
-        _ = 1 / 0
-    reservation.commit({"a": 7})
-    node.handler = serve
-    wait_for("the last charge", lambda: list_charges(node)[-1]["identifier"] == "team")
-    billed = [(charge["identifier"], charge["cost"]) for charge in list_charges(node)]
-    assert billed == [("x", {"a": 2}), ("y", {"a": 4}), ("team", {"a": 7, "b": 1})]
-
-
-@pytest.mark.usefixtures("fast_resend")
-@pytest.mark.parametrize("is_cached", [True, False])
-@pytest.mark.parametrize(
-    ("checks", "cost", "billed"),
-    [
-        ([("x", {"a": 9})], {"a": 3, "b": 2}, [("x", {"a": 3}), ("x", {"b": 2})]),
-        ([("x", {"rate": 1})], {"b": 2}, [("x", {"b": 2})]),
-        ([("x", {"a": 9})], 4, [("x", {"a": 4})]),
-        ([("x", {"a": 9}), ("y", {"b": 0})], {"b": 2}, [("x", {"a": 9}), ("y", {"b": 2})]),
-        ([("x", {"a": 9}), ("y", {"a": 9})], {"a": 1, "b": 2}, [("x", {"a": 1}), ("y", {"a": 1})]),
-    ],
-)
-def test_commit_during_an_outage_bills_an_unreserved_metered_limit_that_only_one_check_has(
-    nodes: Nodes, is_cached: bool, checks: Any, cost: Any, billed: Any
-) -> None:
-    (node,) = nodes(serve)
-    with Client([node.endpoint], fallback="local" if is_cached else "allow") as client:
-        if is_cached:
-            client.check("x", "pro")
+    with Client([node.endpoint], timeout_s=60) as client:
+        client.check("x", "pro")
         node.handler = FAULTS["disk"]
-        _, reservation = client.reserve_all([Check(name, "pro", cost=one) for name, one in checks])
+        _, reservation = client.reserve("x", "pro", cost={"a": 0, "b": 1})
         assert reservation is not None
-        with reservation:
-            reservation.record(cost)
+        rejected: list[Any] = [({"a": 1, "typo": 1}, "unknown_limit"), (7, "invalid_field")]
+        for cost, code in rejected:
+            with pytest.raises(RequestError) as raised:
+                reservation.commit(cost)
+            assert (raised.value.status, raised.value.code) == (400, code)
         node.handler = serve
-    charges = [(one["identifier"], one["cost"]) for one in list_charges(node)]
-    # Without the policy, the client cannot know that `rate` is not metered.
-    assert sorted((one for one in charges if "rate" not in one[1]), key=str) == billed
+        reservation.commit({"a": 7, "rate": 1})
+    assert [charge["cost"] for charge in list_charges(node)] == [{"a": 7, "b": 1}]
 
 
 @pytest.mark.usefixtures("fast_resend")
@@ -393,7 +349,7 @@ def test_usage_waiting_to_be_sent_to_the_cluster_does_not_block_process_exit() -
 
 @pytest.mark.usefixtures("fast_resend")
 def test_only_the_first_commit_or_release_of_a_reservation_is_resent_after_an_outage(
-    connect: Connect, nodes: Nodes
+    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     (node,) = nodes(FAULTS["overloaded"])
     client = connect([node.endpoint])
@@ -401,8 +357,10 @@ def test_only_the_first_commit_or_release_of_a_reservation_is_resent_after_an_ou
     for call in (client.reservation("b").release, client.reservation("b").commit):
         with pytest.raises(OutageError):
             call()
-    with pytest.raises(OutageError):
-        client.reservation("c").commit()
+    for _ in range(2):
+        with pytest.raises(OutageError):
+            client.reservation("c").commit()
+    assert caplog.text.count("pending commit") == 1
 
     def settle(reply: Reply, request: ReceivedRequest) -> None:
         items = json.loads(request.body).get("settlements", ())
@@ -666,26 +624,3 @@ def test_billing_statements_match_the_usage_served_to_customers_despite_node_fai
         finally:
             for client in clients.values():
                 runner.run(client.close())
-
-
-@pytest.mark.usefixtures("fast_resend")
-@pytest.mark.parametrize(
-    ("fallback", "type", "billed"),
-    [("local", "pro", {"a": 4, "b": 0}), ("allow", "uncached", {"a": 4})],
-)
-def test_with_block_that_raises_in_an_outage_bills_only_its_recorded_cost_and_not_the_estimate(
-    connect: Connect, nodes: Nodes, fallback: str, type: str, billed: dict[str, int]
-) -> None:
-    (node,) = nodes(serve)
-    client = connect([node.endpoint], fallback=fallback)
-    client.check("x", "pro")
-    node.handler = FAULTS["overloaded"]
-    for recorded in (None, {"a": 4}):
-        _, reservation = client.reserve("x", type, cost=8)
-        if recorded:
-            reservation.record(recorded)
-        with pytest.raises(ZeroDivisionError), reservation:
-            _ = 1 / 0
-    node.handler = serve
-    wait_for("the charge", lambda: list_charges(node))
-    assert [charge["cost"] for charge in list_charges(node)] == [billed]

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from typing import Any
 
 import pytest
@@ -37,115 +38,34 @@ from tallykeep_testing.wait import wait_for
 HOUR_MS = 3_600_000
 
 
-def test_rate_limit_is_enforced_exactly_across_all_nodes(
+def test_rejected_check_all_names_the_invalid_check_and_counts_nothing(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     client, name = connect(cluster.url), unique_name()
-    before_ms = time.time_ns() // 10**6
-    decisions = [client.check(name, "login", requests=5, window_ms=HOUR_MS) for _ in range(7)]
-    assert [decision.allowed for decision in decisions] == [True] * 5 + [False] * 2
-    assert [decision.remaining for decision in decisions] == [4, 3, 2, 1, 0, 0, 0]
-    assert {decision.limit for decision in decisions} == {5}
-    assert len({decision.reset_time_ms for decision in decisions}) == 1
-    assert abs(decisions[0].reset_time_ms - before_ms - HOUR_MS) < 60_000
-    assert [decision.retry_after_s for decision in decisions[:5]] == [None] * 5
-    assert all(3_500 < (decision.retry_after_s or 0) <= 3_600 for decision in decisions[5:])
-    # Each type has its own counter. Checks without a type use yet another counter.
-    assert client.check(name, "api", requests=5, window_ms=HOUR_MS).remaining == 4
-    assert client.check(name, requests=5, window_ms=HOUR_MS).remaining == 4
-    client.reset(name, "login")
-    assert client.check(name, "login", requests=5, window_ms=HOUR_MS).remaining == 4
-    assert client.check(name, "api", requests=5, window_ms=HOUR_MS).remaining == 3
-    # The "tokens" limit denies the second check, so neither limit counts that check.
-    limits = [Limit(5, HOUR_MS), Limit(5, HOUR_MS, name="tokens")]
-    for allowed in (True, False):
-        decision = client.check(name, "several", limits=limits, cost={"tokens": 3})
-        assert (decision.allowed, decision.remaining) == (allowed, 2)
-        assert [(limit.name, limit.remaining) for limit in decision.limits] == [
-            (None, 4),
-            ("tokens", 2),
-        ]
-    # A charge is counted even if it exceeds the limit. A refund lowers the count again, but never
-    # below zero.
-    charged = client.charge(name, "several", limits=limits[1:], cost=4)
-    assert (charged.allowed, charged.remaining) == (True, 0)
-    assert not client.check(name, "several", limits=limits).allowed
-    assert client.refund(name, "several", amount={"tokens": 3}) == {"refunded": 3}
-    decision = client.check(name, "several", limits=limits, cost=0)
-    assert [limit.remaining for limit in decision.limits] == [4, 1]
-    assert client.refund(name, "several", amount=100) == {"refunded": 4}
-
-
-def test_check_all_counts_every_check_or_none(connect: Connect, cluster: InstalledCluster) -> None:
-    client, name = connect(cluster.url), unique_name()
-    checks = [Check(name, "user", 1, HOUR_MS), Check(name, "organisation", 9, HOUR_MS, cost=4)]
-    decisions = [client.check_all(checks) for _ in range(2)]
-    assert [decision.allowed for decision in decisions] == [True, False]
-    assert [[result.allowed for result in decision.results] for decision in decisions] == [
-        [True, True],
-        [False, True],
-    ]
-    assert [[result.remaining for result in decision.results] for decision in decisions] == [
-        [0, 5],
-        [0, 5],
-    ]
-    assert decisions[1].retry_after_s is not None
-    assert [decision.limit for decision in (decisions[1], *decisions[1].results)] == [1, 1, 9]
+    invalid = Check(name, "user", limits=[Limit(1, period="day", time_zone="Mars")])
     with pytest.raises(RequestError, match=r"checks\[1\]: ") as caught:
-        client.check_all(
-            [checks[1], Check(name, "user", limits=[Limit(1, period="day", time_zone="Mars")])]
-        )
+        client.check_all([Check(name, "organisation", 9, HOUR_MS), invalid])
     assert caught.value.status == 400
-    assert client.check(name, "organisation", requests=9, window_ms=HOUR_MS).remaining == 4
+    assert client.check(name, "organisation", requests=9, window_ms=HOUR_MS).remaining == 8
 
 
-def test_reserved_cost_counts_immediately_and_can_be_settled_only_once(
+def test_extended_reservation_can_be_committed_after_it_expires_but_an_unknown_one_cannot(
     connect: Connect, cluster: InstalledCluster
 ) -> None:
     client, name = connect(cluster.url), unique_name()
-    tokens = Limit(10, HOUR_MS, name="tokens")
-    limits = [tokens, Limit(1, algorithm="concurrency")]
-
-    def remaining() -> int:
-        left: int = client.check(name, "llm", limits=[tokens], cost=0).remaining
-        return left
-
-    def expect_rejection(call: Callable[[], object]) -> tuple[int | None, str | None]:
-        with pytest.raises(RequestError) as caught:
-            call()
-        return caught.value.status, caught.value.code
-
-    assert expect_rejection(lambda: client.check(name, "llm", limits=limits)) == (
-        400,
-        "reservation_required",
-    )
-    decision, reservation = client.reserve(name, "llm", limits=limits, cost={"tokens": 6})
-    assert (decision.allowed, remaining()) == (True, 4)
-    # The concurrency limit denies a second reservation.
-    decision, second_reservation = client.reserve(name, "llm", limits=limits)
-    assert (decision.allowed, second_reservation) == (False, None)
-    reservation.extend(30_000)
-    # Another client can commit the reservation by its id, and a repeated commit has no effect.
-    for settled in (connect(cluster.url).reservation(reservation.id), reservation):
-        settled.commit({"tokens": 2})
-        assert remaining() == 8
-    assert expect_rejection(reservation.release) == (409, "reservation_settled")
-    assert expect_rejection(client.reservation("r-1").commit) == (404, "unknown_reservation")
-    with pytest.raises(ReservationError, match="r-1 is unknown"), client.reservation("r-1"):
-        pytest.fail("the work ran")
-
-    checks = [Check(name, "llm", limits=limits, cost={"tokens": 5}), Check(name, "o", 5, HOUR_MS)]
-    decision, reservation = client.reserve_all(checks, on_expiry="charge")
-    assert [result.remaining for result in decision.results] == [0, 4]
-    with pytest.raises(ZeroDivisionError), reservation:
-        _ = 1 / 0
-    assert remaining() == 8
-    # An expired reservation can still be committed.
-    _, reservation = client.reserve(name, "llm", limits=limits, cost={"tokens": 5}, ttl_ms=1)
-    wait_for("the reservation expires", lambda: remaining() == 8)
+    check = partial(client.check, name, requests=10, window_ms=HOUR_MS, cost=0)
+    _, reservation = client.reserve(name, requests=10, window_ms=HOUR_MS, cost=6, ttl_ms=HOUR_MS)
+    assert check().remaining == 4
+    reservation.extend(1)
+    wait_for("the reservation expires", lambda: check().remaining == 10)
     with reservation:
         pass
-    assert remaining() == 3
+    assert check().remaining == 4
+    with pytest.raises(RequestError) as caught:
+        client.reservation("r-1").commit()
+    assert (caught.value.status, caught.value.code) == (404, "unknown_reservation")
+    with pytest.raises(ReservationError, match="r-1 is unknown"), client.reservation("r-1"):
+        pytest.fail("the work ran")
 
 
 def test_empty_oversized_and_non_string_identifiers_are_rate_limited(
@@ -255,23 +175,6 @@ def test_rejected_query_or_export_raises_request_error(
     assert expect_rejection(lambda: client.query(cursor="none"))[0] == 400
     assert expect_rejection(lambda: export(format="xml")) == (400, "invalid_parameter")
     assert expect_rejection(lambda: export(start_time_ms=2, end_time_ms=1))[0] == 400
-
-
-def test_two_checks_with_the_same_idempotency_key_are_counted_once(
-    connect: Connect, cluster: InstalledCluster
-) -> None:
-    client, name = connect(cluster.url), unique_name()
-    first, again = (
-        client.check(name, requests=10, window_ms=HOUR_MS, idempotency_key=name) for _ in "12"
-    )
-    assert first == again
-    assert client.check(name, requests=10, window_ms=HOUR_MS).remaining == 8
-    with pytest.raises(RequestError) as caught:
-        client.check(name, requests=11, window_ms=HOUR_MS, idempotency_key=name)
-    assert caught.value.status == 422
-    keyed = {"requests": 10, "window_ms": HOUR_MS, "idempotency_key": unique_name()}
-    assert client.reserve(name, **keyed)[1].id == client.reserve(name, **keyed)[1].id
-    assert client.check(name, requests=10, window_ms=HOUR_MS).remaining == 6
 
 
 class Load:

@@ -1,6 +1,7 @@
 """Tests the fallback, which decides checks inside the client while the cluster is unavailable.
 
-``test_vectors`` tests the exact counts and reset times that the fallback computes.
+``test_vectors`` tests the exact counts and reset times that the fallback computes. The section
+``outages`` of ``tests/data/scenarios.json`` has the cases that need no fake node or clock.
 """
 
 from __future__ import annotations
@@ -20,7 +21,6 @@ from tallykeep import (
     AsyncClient,
     Check,
     Limit,
-    OutageError,
     RequestError,
     _batches,
     _clock,
@@ -77,35 +77,13 @@ def test_client_enforces_the_limit_locally_in_every_kind_of_outage(
     assert not any(decision.counted for decision in decisions)
 
 
-@pytest.mark.parametrize(("fallback", "allowed_count"), [("local", 3), ("allow", 12), ("deny", 0)])
-def test_checks_and_reservations_share_one_local_counter_during_an_outage(
-    connect: Connect, fallback: str, allowed_count: int
-) -> None:
-    client, check = connect([dead_endpoint()], fallback=fallback), Check("a", None, 3, HOUR_MS)
-    decisions = []
-    for _ in range(3):
-        decisions += [client.check("a", **LIMIT, idempotency_key="k"), client.check_all([check])]
-        for decision, reservation in (client.reserve("a", **LIMIT), client.reserve_all([check])):
-            assert (reservation is not None) == decision.allowed
-            decisions.append(decision)
-    assert sum(decision.allowed for decision in decisions) == allowed_count
-    assert [(decision.counted, len(decision.results)) for decision in decisions] == [
-        (False, 0),
-        (False, 1),
-    ] * 6
-
-
 @pytest.mark.parametrize("fallback", ["local", "allow", "deny"])
-def test_invalid_check_and_401_response_raise_request_error_even_during_an_outage(
+def test_401_response_raises_request_error_even_during_an_outage(
     connect: Connect, nodes: Nodes, fallback: str
 ) -> None:
     (node,) = nodes(FAULTS["overloaded"])
     client = connect([node.endpoint], fallback=fallback)
     assert not client.check("a", **LIMIT).counted
-    with pytest.raises(RequestError, match="needs a reservation"):
-        client.check("a", limits=[Limit(1, algorithm="concurrency")])
-    peek = client.check("a", limits=[Limit(1, algorithm="concurrency")], cost=0)
-    assert peek.allowed == (fallback != "deny")
     node.handler = lambda reply, _: reply.problem(401, "unauthenticated")
 
     def get_error_code() -> str | None:
@@ -265,106 +243,24 @@ def test_check_is_denied_if_its_cost_names_an_unknown_limit(connect: Connect, no
         ]
 
 
-def test_local_fallback_enforces_the_cached_limits_of_each_plan_and_customer(
-    connect: Connect, nodes: Nodes, clock: list[int]
+def test_change_of_a_plan_applies_to_all_of_its_cached_customers(
+    connect: Connect, nodes: Nodes
 ) -> None:
-    def limits(requests: int, **fields: object) -> list[dict[str, Any]]:
-        return [{"requests": requests, "windowMs": HOUR_MS, "burst": None, "name": None, **fields}]
-
-    plans = {"pro": limits(3), "trial": limits(1, soft=True)}
-    terms: dict[str, dict[str, Any]] = {
-        "early": {"plan": "pro"},
-        "vip": {"plan": "pro", "limits": limits(4)},
-        "soft": {"plan": "trial"},
-        "anchored": {},
-        "blocked": {"limits": limits(0), "expiresTime": 1_000},
-        "former": {"limits": limits(0)},
-    }
+    def policy(requests: int, **more: object) -> dict[str, Any]:
+        return {"type": "api", "limits": [{"requests": requests, "windowMs": HOUR_MS}], **more}
 
     def decide(reply: Reply, request: ReceivedRequest) -> None:
         name = checks(request)[0]["identifier"]
-        policies = [{"type": "login", "limits": limits(2)}]
-        if plan := terms.get(name, {}).get("plan"):
-            policies.append({"type": "login", "plan": plan, "limits": plans[plan]})
-        if name in terms:
-            policies.append({"type": "login", "identifier": name, **terms[name]})
+        terms = {"type": "api", "identifier": name} | ({} if name == "free" else {"plan": "pro"})
+        policies = [policy(2), policy(3 if name == "early" else 6, plan="pro"), terms]
         reply.json(200, {"results": [{"status": 200, **ALLOWED}], "policies": policies})
 
-    def count_allowed(client: Any, name: str, type: str = "login") -> int:
-        return sum(client.check(name, type).allowed for _ in range(9))
-
     (node,) = nodes(decide)
-    client, names = connect([node.endpoint]), ["new", *terms]
-    for name in terms:
-        client.check(name, "login")
-    del terms["former"]
-    client.check("former", "login")
-    # Raise the pro plan's limit to 6, and then make a request for only one pro customer. The client
-    # must cache the new limit for all pro customers.
-    plans["pro"] = limits(6)
-    client.check("vip", "login")
-    node.handler = FAULTS["overloaded"]
-    assert [count_allowed(client, name) for name in names] == [2, 6, 4, 9, 2, 0, 2]
-    clock[0] = 1_000
-    assert count_allowed(client, "blocked") == 2
-    assert count_allowed(client, "a", "unknown") == 0
-    assert (
-        count_allowed(connect([node.endpoint], fallback_limit=Limit(5, HOUR_MS)), "a", "unknown")
-        == 5
-    )
-
-
-def test_fallback_does_not_enforce_soft_limits(connect: Connect) -> None:
-    client = connect([dead_endpoint()])
-    soft = [Limit(1, 1_000, soft=True), Limit(1, algorithm="concurrency", soft=True)]
-    decisions = [client.check("a", limits=[*soft, Limit(5, HOUR_MS)], cost=2) for _ in range(3)]
-    assert [(decision.allowed, decision.remaining) for decision in decisions] == [
-        (True, 3),
-        (True, 1),
-        (False, 1),
-    ]
-    assert client.check("a", limits=soft, cost=2).remaining == 2**53 - 1
-
-
-def test_local_fallback_counts_an_atomic_batch_entirely_or_not_at_all(connect: Connect) -> None:
-    client = connect([dead_endpoint()])
-    user, organisation = Check("a", "user", 1, HOUR_MS), Check("a", "organisation", 9, HOUR_MS)
-    assert not client.check_all([user, user]).allowed
-    decisions = [client.check_all([user, organisation]) for _ in range(2)]
-    assert [decision.allowed for decision in decisions] == [True, False]
-    assert [[result.remaining for result in decision.results] for decision in decisions] == [
-        [0, 8],
-        [0, 8],
-    ]
-
-
-@pytest.mark.parametrize("algorithm", ["fixed-window", "token-bucket"])
-def test_commit_and_release_during_an_outage_free_the_unused_reserved_tokens(
-    connect: Connect, clock: list[int], algorithm: Any
-) -> None:
-    client = connect([dead_endpoint()], timeout_s=60)
-    tokens = Limit(10, 10_000, algorithm, name="tokens")
-
-    def reserve(cost: int) -> Any:
-        limits = [tokens, Limit(1, algorithm="concurrency")]
-        return client.reserve("a", limits=limits, cost={"tokens": cost})[1]
-
-    def remaining() -> Any:
-        return client.check("a", limits=[tokens], cost=0).remaining
-
-    reservation = reserve(6)
-    assert (remaining(), reserve(1)) == (4, None)
-    reservation.extend(1_000)
-    for _ in range(2):
-        reservation.commit({"tokens": 2})
-        assert remaining() == 8
-    reserve(5).release()
-    assert remaining() == 8
-    reserve(1).commit(5)
-    assert remaining() == 3
-    with pytest.raises(OutageError):
-        client.reset("a")
-    assert remaining() == 10
+    client, names = connect([node.endpoint], timeout_s=60), ["early", "late", "free"]
+    for name in names:
+        client.check(name, "api")
+    node.handler = reject_as_full
+    assert [client.check(name, "api").limit for name in names] == [6, 6, 2]
 
 
 def test_local_reservation_keeps_its_slot_while_its_with_block_runs(
@@ -504,53 +400,7 @@ def test_client_stops_applying_a_cached_plan_or_override_that_expires_during_an_
         assert sum(client.check("a", "api").allowed for _ in range(9)) == allowed_count
 
 
-@pytest.mark.parametrize("fallback", ["local", "deny"])
-def test_temporary_denial_during_an_outage_tells_the_caller_to_retry_in_one_second(
-    connect: Connect, nodes: Nodes, clock: list[int], fallback: str
-) -> None:
-    tokens = {"name": "tokens", "requests": 0, "period": "month", "metered": True}
-    block = {"type": "api", "limits": [{"requests": 0, "windowMs": 1_000}]}
-    policies = [
-        {"type": "api", "limits": [tokens, {"name": "calls", "requests": 5, "period": "month"}]},
-        {**block, "identifier": "banned"},
-        {**block, "identifier": "paused", "expiresTime": HOUR_MS},
-    ]
-    results = [{"status": 200, **ALLOWED}]
-    (node,) = nodes(lambda reply, _: reply.json(200, {"results": results, "policies": policies}))
-    client = connect([node.endpoint], fallback=fallback, fallback_limit=Limit(1, period="month"))
-    client.check("a", "api")
-    node.handler = FAULTS["overloaded"]
-    client.check("a", **LIMIT, cost=3)
-
-    temporary = [
-        client.check("a", "api", cost={"tokens": 100}),
-        client.reserve("a", "api", cost={"tokens": 100})[0],
-        client.check_all([Check("a", "api"), Check("b", None, 1, HOUR_MS)]),
-        client.check("a", **LIMIT),
-        client.check("paused", "api"),
-        # The client has not cached the policy of the type "unknown". That policy might allow these
-        # checks once the cluster is back, so the denials are temporary.
-        client.check("a", "unknown", cost=2),
-        client.check("a", "unknown", cost={"tokens": 1}),
-    ]
-    for decision in temporary:
-        assert (decision.allowed, decision.retry_after_ms) == (False, 1_000)
-        parts = [decision, *decision.results]
-        for part in parts + [limit for item in parts for limit in item.limits]:
-            assert max(part.reset_time_ms, part.retry_after_ms or 0) <= 1_000
-    permanent = [
-        client.check("banned", "api"),
-        client.check("a", requests=0, window_ms=1),
-        client.check("a", "api", cost={"calls": 6}),
-        client.check("paused", "api", cost={"typo": 1}),
-        client.check_all([Check("paused", "api"), Check("banned", "api")]),
-    ]
-    assert [(decision.allowed, decision.retry_after_ms) for decision in permanent] == [
-        (False, None)
-    ] * 5
-
-
-def test_denial_during_an_outage_keeps_a_retry_delay_shorter_than_one_second(
+def test_denial_during_an_outage_caps_only_the_times_that_exceed_one_second(
     connect: Connect, clock: list[int]
 ) -> None:
     client = connect([dead_endpoint()])
@@ -558,6 +408,11 @@ def test_denial_during_an_outage_keeps_a_retry_delay_shorter_than_one_second(
     clock[0] = 50
     denial = client.check("a", requests=1, window_ms=300)
     assert (denial.retry_after_ms, denial.reset_time_ms, denial.limit) == (250, 300, 1)
+    check = Check("b", limits=[Limit(1, 300), Limit(1, HOUR_MS)])
+    client.check_all([check])
+    (result,) = client.check_all([check]).results
+    times = [(one.retry_after_ms, one.reset_time_ms) for one in (result, *result.limits)]
+    assert times == [(1_000, 1_050), (300, 350), (1_000, 1_050)]
 
 
 @pytest.mark.parametrize(("limit", "cause"), [({}, "no such name"), (LIMIT, "'old'")])

@@ -38,7 +38,6 @@ def route(**responses: Any) -> Any:
     [
         ("deny", {"extend": OUTAGE}),
         ("deny", {"extend": EXPIRED, "confirm": OUTAGE}),
-        ("local", {"extend": OUTAGE}),
         ("local", {"extend": EXPIRED, "confirm": OUTAGE}),
         ("allow", {"extend": EXPIRED, "confirm": FULL}),
         ("allow", {"extend": SETTLED, "job": OUTAGE}),

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from conftest import Connect
-from tallykeep import AuditLog, Client, OutageError, _fallback, _reports
+from tallykeep import AuditLog, Client, _fallback, _reports
 from tallykeep_testing.fake import grant, list_items
 from tallykeep_testing.fixtures import Nodes
 from tallykeep_testing.ports import dead_endpoint
@@ -120,24 +120,6 @@ def test_lines_of_pending_charges_add_up_to_the_usage_that_is_billed_later(
     wait_for("the last line", lambda: list_lines(caplog)[count:])
     assert list_lines(caplog)[count:] == ["tallykeep: no charges are pending"]
     assert [charge["cost"] for charge in list_items(node, "charges")] == [{"tokens": 7}]
-
-
-def test_undelivered_commit_is_marked_once_and_a_release_is_not(
-    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
-) -> None:
-    (node,) = nodes(FAULTS["disk"])
-    client = connect([node.endpoint], timeout_s=60)
-    for _ in range(2):
-        with pytest.raises(OutageError):
-            client.reservation("a").commit(5)
-    with pytest.raises(OutageError):
-        client.reservation("b").release()
-    wait_for("both are resent", lambda: len(node.requests) > 6)
-    line = 'tallykeep: pending commit: {"reservation":"a","action":"commit","cost":5}'
-    assert list_lines(caplog) == [line]
-    node.handler = grant
-    wait_for("the last line", lambda: list_lines(caplog)[1:])
-    assert list_lines(caplog) == [line, "tallykeep: no commits are pending"]
 
 
 KILLED = """

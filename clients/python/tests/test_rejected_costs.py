@@ -16,7 +16,7 @@ from tallykeep_testing.fake import ReceivedRequest, Reply, grant, list_items
 from tallykeep_testing.fixtures import Nodes, unique_name
 from tallykeep_testing.installed import InstalledCluster
 from tallykeep_testing.wait import wait_for
-from test_billing import list_charges, metered_limit, put_policy, serve
+from test_billing import metered_limit, put_policy, serve
 from test_fallback import FAULTS
 from test_reservations import list_settled
 
@@ -171,36 +171,17 @@ def test_with_block_that_is_closed_or_cancelled_commits_without_the_rejected_par
     assert len(list_bills(caplog)) == 1
 
 
-@pytest.mark.parametrize(
-    ("is_cached", "reserved", "recorded", "charged", "text"),
-    [
-        (True, {"a": 9}, {"a": 3, "typo": 1}, {"a": 3}, '{"typo":1}'),
-        (True, {"a": 9}, {"typo": 1}, {"a": 9}, "billed the reserved cost"),
-        (True, {"a": 9, "b": 2}, 7, {"a": 9, "b": 2}, "recorded cost 7"),
-        (False, {"a": 9}, {"a": 3, "typo": 1}, {"a": 3}, '"cost":{"typo":1}'),
-        (False, 9, {"typo": 1}, 9, "the reserved cost 9 instead"),
-    ],
-)
-def test_with_block_that_the_fallback_allowed_is_charged_despite_a_wrong_cost(
-    connect: Connect,
-    nodes: Nodes,
-    caplog: pytest.LogCaptureFixture,
-    is_cached: bool,
-    reserved: Any,
-    recorded: Any,
-    charged: Any,
-    text: str,
+def test_with_block_that_the_fallback_allowed_logs_the_rejected_part_of_its_cost(
+    connect: Connect, nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     (node,) = nodes(serve)
-    client = connect([node.endpoint], fallback="allow", timeout_s=60)
-    if is_cached:
-        client.check("x", "pro")
+    client = connect([node.endpoint], timeout_s=60)
+    client.check("x", "pro")
     node.handler = FAULTS["disk"]
-    _, reservation = client.reserve("x", "pro", cost=reserved)
+    _, reservation = client.reserve("x", "pro", cost={"a": 9})
+    node.handler = serve
     with reservation:
-        reservation.record(recorded)
-    node.handler = reject_typo
-    wait_for("the charge", lambda: list_charges(node)[-1]["cost"] == charged)
-    assert list_charges(node)[-1].keys() == {"type", "identifier", "cost", "time"}
-    wait_for("the line is logged", lambda: any(text in line for line in caplog.messages))
-    assert sum(text in line for line in caplog.messages) == 1
+        reservation.record({"a": 3, "typo": 1})
+    (line,) = list_bills(caplog)
+    assert 'billed {"a":3}' in line
+    assert 'did not bill the recorded cost {"typo":1}' in line

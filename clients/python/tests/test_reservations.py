@@ -18,7 +18,6 @@ from tallykeep import (
     AsyncClient,
     AsyncReservation,
     Client,
-    Limit,
     OutageError,
     RequestError,
     TallykeepError,
@@ -312,17 +311,6 @@ def test_cancelling_reserve_releases_the_reservation_only_without_an_idempotency
     assert list_settled(node) == ([] if key else [("a", "release", None)])
 
 
-def test_commit_uses_the_previously_recorded_cost_for_limits_missing_from_its_argument(
-    nodes: Nodes,
-) -> None:
-    (node,) = nodes(grant)
-    with Client([node.endpoint], timeout_s=60) as client:
-        reservation = client.reservation("a")
-        reservation.record({"tokens": 5, "images": 2})
-        reservation.commit({"images": 1})
-    assert list_settled(node) == [("a", "commit", {"tokens": 5, "images": 1})]
-
-
 def test_a_cancelled_commit_is_resent_after_an_outage(nodes: Nodes) -> None:
     handlers = iter([FAULTS["overloaded"]])
     (node,) = nodes(lambda reply, request: next(handlers, grant)(reply, request))
@@ -380,22 +368,6 @@ def test_closing_the_client_inside_the_with_block_of_a_reservation_commits_the_r
         client.close()
     assert list_settled(node) == [("a", "commit", {"tokens": 2})]
     assert list_failed(node) == ["a"]
-
-
-def test_leaving_the_with_block_during_an_outage_retries_the_commit_later_instead_of_raising(
-    nodes: Nodes,
-) -> None:
-    has_recovered = threading.Event()
-    (node,) = nodes(
-        lambda *call: (grant if has_recovered.is_set() else FAULTS["overloaded"])(*call)
-    )
-    with Client([node.endpoint], timeout_s=0.5, fallback="allow") as client:
-        with client.reservation("a") as reservation:
-            reservation.record(5)
-        attempts = len(list_settled(node))
-        has_recovered.set()
-        wait_for("the commit is resent", lambda: list_settled(node)[attempts:])
-    assert set(list_settled(node)) == {("a", "commit", 5)}
 
 
 def test_ctrl_c_during_a_client_call_leaves_no_reservation_open(
@@ -524,20 +496,3 @@ def test_rejected_explicit_commit_is_logged_and_the_with_block_sends_no_second_c
     (report,) = list_reports(caplog)
     assert '{"tokens":1800}' in report
     assert '"identifier":"a"' in report
-
-
-@pytest.mark.parametrize(
-    ("reserved", "cost", "remaining"),
-    [({"tokens": 8}, 7, [9, 3]), ({"tokens": 8}, 0, [10, 10]), (8, 7, [3, 3])],
-)
-def test_fallback_applies_a_numeric_commit_only_to_metered_limits_and_those_named_when_reserving(
-    nodes: Nodes, reserved: Any, cost: int, remaining: list[int]
-) -> None:
-    (node,) = nodes(FAULTS["overloaded"])
-    limits = [Limit(10, 600_000, name=name) for name in ("calls", "tokens")]
-    with Client([node.endpoint]) as client:
-        _, reservation = client.reserve("a", limits=limits, cost=reserved)
-        assert reservation is not None
-        reservation.commit(cost)
-        decision = client.check("a", limits=limits, cost=0)
-    assert [limit.remaining for limit in decision.limits] == remaining

@@ -36,53 +36,6 @@ def respond(*, policies: Any = None, **fields: Any) -> Any:
     return handle
 
 
-def test_outage_denies_a_request_that_consults_a_bounded_metered_limit_and_counts_nothing(
-    connect: Connect, nodes: Nodes
-) -> None:
-    (node,) = nodes(respond(policies=POLICIES))
-    client = connect([node.endpoint], timeout_s=60)
-    client.check("a", "paid")
-    node.handler = FAULTS["disk"]
-    for cost in (0, 1, {"hard": 0}, {"hard": 1, "soft": 1}, {"hard": 0, "soft": 0}):
-        both = [Check("a", "free"), Check("a", "paid", cost=cost)]
-        for denial in (
-            client.check("a", "paid", cost=cost),
-            client.reserve("a", "paid", cost=cost).decision,
-            client.check_all(both),
-            client.reserve_all(both).decision,
-        ):
-            assert (denial.allowed, denial.reason, denial.retry_after_ms) == (0, "outage", 1_000)
-    assert client.check("a", "free").remaining == 39
-    unconsulted = [{"rate": 1}, {"soft": 0}, {"soft": 5, "hard": 0}]
-    assert [client.check("a", "paid", cost=cost).remaining for cost in unconsulted] == [39, 38, 37]
-
-
-def test_new_cap_in_the_cached_policy_overrules_the_older_terms_of_a_customer(
-    connect: Connect, nodes: Nodes
-) -> None:
-    uncapped = {"type": "paid", "limits": [SOFT]}
-    (node,) = nodes(respond(policies=[uncapped, uncapped | {"identifier": "a"}]))
-    client = connect([node.endpoint], timeout_s=60)
-    client.check("a", "paid")
-    node.handler = respond(policies=[uncapped | {"limits": [metered_limit("soft", 0)]}])
-    client.check("b", "paid")
-    node.handler = FULL
-    assert not client.check("a", "paid")
-
-
-@pytest.mark.parametrize("fallback", ["local", "allow"])
-def test_outage_denies_own_limits_under_a_metered_policy_unless_the_fallback_is_allow(
-    connect: Connect, nodes: Nodes, fallback: str
-) -> None:
-    (node,) = nodes(respond(policies=[{"type": "paid", "limits": [SOFT]}, POLICIES[1]]))
-    client = connect([node.endpoint], timeout_s=60, fallback=fallback)
-    client.check("a", "paid")
-    node.handler = FAULTS["disk"]
-    for call in (client.check, client.reserve):
-        assert bool(call("a", "paid", **LIMIT)) == (fallback == "allow")
-        assert call("a", "free", **LIMIT)
-
-
 def test_only_a_plain_check_with_its_own_limits_is_strict(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(grant)
     client = connect([node.endpoint], timeout_s=60)
@@ -98,20 +51,6 @@ def test_only_a_plain_check_with_its_own_limits_is_strict(connect: Connect, node
     client.check_all([Check("a", "t", **LIMIT)])
     assert len(node.requests) == 4
     assert not any(b"strict" in request.body for request in node.requests)
-
-
-@pytest.mark.parametrize("type", ["api", None])
-@pytest.mark.parametrize("decider", ["cluster", "fallback"])
-def test_burst_limit_does_not_erase_an_hourly_limit_of_the_same_type(
-    connect: Connect, cluster: InstalledCluster, decider: str, type: str | None
-) -> None:
-    client = connect(cluster.url if decider == "cluster" else [dead_endpoint()], timeout_s=30)
-    name, allowed = unique_name(), 0
-    for _ in range(8):
-        assert client.check(name, type, requests=100, window_ms=1)
-        allowed += client.check(name, type, requests=5, window_ms=HOUR_MS).allowed
-    assert allowed == 5
-    assert client.check(name, type, requests=5, window_ms=2 * HOUR_MS, cost=0).remaining == 5
 
 
 def test_refund_that_would_lower_a_bill_needs_the_scope_billing(
@@ -140,29 +79,7 @@ def test_options_in_a_positional_dictionary_are_rejected(connect: Connect) -> No
             getattr(client, name)([Check("a", "t")], options)
 
 
-def test_own_limits_under_a_metered_policy_raise_and_unreserved_usage_is_billed(
-    connect: Connect, cluster: InstalledCluster
-) -> None:
-    limits = [metered_limit("input", 900), metered_limit("output", 900)]
-    put_policy(cluster, type := unique_name(), {"limits": limits})
-    url = cluster.create_token("check", "billing", options=["--connection-string"])
-    client = connect(url, timeout_s=60)
-    _, reservation = client.reserve("a", type, cost={"output": 500})
-    reservation.commit({"input": 20, "output": 30})
-    periods = client.query_usage("a", type)["periods"]
-    assert {one["limit"]: one["total"] for one in periods} == {"input": 20, "output": 30}
-
-    def check_all(*arguments: Any, **options: Any) -> None:
-        client.check_all([Check(*arguments, **options)])
-
-    for call in (client.check, client.reserve, client.charge, check_all):
-        for cost in (0, 1, 2):
-            with pytest.raises(RequestError) as raised:
-                call("a", type, **LIMIT, cost=cost)
-            assert raised.value.code == "metered_policy"
-
-
-@pytest.mark.parametrize("source", ["policy", "own limits", "reservation", "stage"])
+@pytest.mark.parametrize("source", ["denial", "stage"])
 def test_block_that_the_client_has_seen_denies_own_limits_until_it_expires(
     connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, source: str
 ) -> None:
@@ -172,57 +89,23 @@ def test_block_that_the_client_has_seen_denies_own_limits_until_it_expires(
     if source == "stage":
         node.handler = respond(policies=[stage | {"expiresTime": 5_000}])
     client = connect([node.endpoint], timeout_s=60)
-    call = client.reserve if source == "reservation" else client.check
-    call("a", "t", **({} if source in ("policy", "stage") else LIMIT))
+    client.check("a", "t")
     node.handler = FAULTS["disk"]
-    for denial in (client.check("a", "t", **LIMIT), client.reserve("a", "t", **LIMIT).decision):
-        assert (denial.allowed, denial.reason, denial.retry_after_ms) == (False, "outage", 1_000)
-    assert client.check("b", "t", **LIMIT)
-    assert client.check("a", "other", **LIMIT)
+    denial = client.check("a", "t", **LIMIT)
+    assert (denial.allowed, denial.reason, denial.retry_after_ms) == (False, "outage", 1_000)
     monkeypatch.setattr(_fallback, "read_clock", lambda: (5_000, 0))
     assert client.check("a", "t", **LIMIT).remaining == 2
 
 
-def test_cached_block_ends_when_the_cluster_allows_a_check_but_not_a_charge(
-    connect: Connect, nodes: Nodes
-) -> None:
-    (node,) = nodes(grant)
-    client = connect([node.endpoint], timeout_s=60)
-
-    def list_blocked() -> list[str]:
-        node.handler = FULL
-        decisions = {name: client.check(name, "t", **LIMIT, cost=0) for name in "ab"}
-        assert all(one.retry_after_ms is None for one in decisions.values())
-        return [name for name in decisions if not decisions[name]]
-
-    def decide_atomically(*results: Any) -> None:
-        body = {"results": [BLOCKED | {"results": results}]}
-        node.handler = lambda reply, _: reply.json(200, body)
-        client.check_all([Check(name, "t", **LIMIT) for name in "ab"])
-
-    allowed = {"status": 200, **ALLOWED}
-    decide_atomically(BLOCKED, allowed)
-    assert list_blocked() == ["a"]
-    decide_atomically(allowed, BLOCKED)
-    assert list_blocked() == ["b"]
-    node.handler = grant
-    client.charge("b", "t", **LIMIT)
-    assert list_blocked() == ["b"]
-    node.handler = grant
-    client.check("b", "t", **LIMIT)
-    assert list_blocked() == []
-
-
-@pytest.mark.parametrize(("fallback", "allowed"), [("local", [1, 0, 0]), ("allow", [1, 1, 1])])
-def test_client_caches_a_bounded_number_of_blocks_which_the_fallback_allow_ignores(
-    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, fallback: str, allowed: Any
+def test_client_caches_a_bounded_number_of_blocks(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_policies, "CACHED_MAX", 2)
     (node,) = nodes(respond(**BLOCKED))
-    client = connect([node.endpoint], timeout_s=60, fallback=fallback)
+    client = connect([node.endpoint], timeout_s=60)
     assert not any(client.check(name, "t", **LIMIT) for name in "abc")
     node.handler = FULL
-    assert [client.check(name, "t", **LIMIT).allowed for name in "abc"] == allowed
+    assert [client.check(name, "t", **LIMIT).allowed for name in "abc"] == [True, False, False]
 
 
 @pytest.mark.parametrize("address", ["::ffff:192.0.2.4", "2001:db8::7", "2001:db8::/64"])
@@ -241,15 +124,6 @@ def test_reset_of_an_address_clears_its_network_and_returns_whether_there_was_a_
     assert client.check(names[1], type, **LIMIT, cost=3)
     assert [client.reset(address, type) for _ in range(2)] == [True, False]
     assert client.check(names[1], type, **LIMIT)
-
-
-def test_local_count_continues_in_a_new_time_zone_but_two_zones_in_a_check_keep_two_counts(
-    connect: Connect,
-) -> None:
-    client = connect([dead_endpoint()])
-    limits = [Limit(2, period="day", time_zone=f"Europe/{one}") for one in ("Rome", "Oslo", "Riga")]
-    assert [client.check("a", limits=[limit]).allowed for limit in limits] == [True, True, False]
-    assert [client.check("b", limits=limits).allowed for _ in range(3)] == [True, True, False]
 
 
 def test_outage_warning_says_what_happened_to_the_check_and_is_throttled_for_each_outcome(

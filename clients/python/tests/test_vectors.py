@@ -163,6 +163,10 @@ def test_fractional_costs_are_rounded_up_and_invalid_costs_are_denied(
     limit = parse_limit(VECTORS["costs"]["limit"])
     for case in VECTORS["costs"]["cases"]:
         is_allowed = case["counts"] is not None and decider != "deny"
+        # "allow" consults no limit, so it also allows a valid cost that exceeds this one.
+        amount = case["cost"].get("tokens") if isinstance(case["cost"], dict) else case["cost"]
+        if decider == "allow" and isinstance(amount, int | float):
+            is_allowed |= limit.requests < amount < 2**53
         for call in (client.check, lambda *args, **options: client.reserve(*args, **options)[0]):
             name = unique_name()
             assert call(name, limits=[limit], cost=case["cost"]).allowed == is_allowed, case

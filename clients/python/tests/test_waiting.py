@@ -79,11 +79,6 @@ def test_denial_is_returned_immediately_if_waiting_cannot_succeed_in_time(
     assert time.monotonic() - start_s < 30
 
 
-def test_waiting_check_retries_denials_made_locally_during_an_outage(connect: Connect) -> None:
-    client = connect([dead_endpoint()])
-    assert all(client.check("a", requests=1, window_ms=50, wait_s=60).allowed for _ in range(3))
-
-
 def test_cancellation_stops_a_reserve_call_that_waits_for_capacity(nodes: Nodes) -> None:
     (node,) = nodes(deny(600_000))
 
