@@ -46,7 +46,8 @@ pub enum Fallback {
     /// soft limit to which no overage cap can apply: its checks are allowed, and billed afterwards.
     #[default]
     Local,
-    /// No limit or block denies a request, even beyond an allowance or a cap, and `remaining` is 0. Usage is billed afterwards.
+    /// No limit or block denies a request, even beyond an allowance or a cap, and `remaining` is 0. Usage is billed
+    /// afterwards, so a cost is still denied if it is invalid, or names a limit that is known not to exist.
     Allow,
     /// Every request is denied.
     Deny,

@@ -57,7 +57,7 @@ pub(crate) struct Reports {
 
 impl Usage {
     fn to_charge(&self) -> String {
-        let Self { type_, identifier, time_s, cost, entry, .. } = self;
+        let Self { type_, identifier, time_s, cost, entry } = self;
         let time = time_s * 1000;
         entry.add_to(&json!({"type": type_, "identifier": identifier, "time": time, "cost": cost}))
     }

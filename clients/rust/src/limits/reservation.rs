@@ -183,7 +183,8 @@ impl Reservation {
     }
 
     /// Notes the audit entry that the commit stores, as [`Check::entry`](crate::Check::entry) does. It replaces an
-    /// earlier one.
+    /// earlier one. If the fallback has allowed the request without a cached policy, a commit by name can become several
+    /// charges, and each stores the entry with its own amounts.
     pub fn record_entry(&mut self, entry: &NewEntry) {
         self.entry = self.calls.api.attach(Some(entry));
     }
@@ -192,7 +193,8 @@ impl Reservation {
     /// unused amount is refunded, and any excess is counted, even beyond the limit. With a cost by name, unlisted
     /// limits have their recorded cost, or else the reserved cost. If the reserved cost named limits, a number above 0
     /// applies only to those and to metered limits that were reserved. A cost by name may also bill a metered limit
-    /// that no check has reserved, if exactly one check has it.
+    /// that no check has reserved, if exactly one check has it. If the fallback has reserved a number without a cached
+    /// policy, unlisted limits are billed at most the smallest listed amount.
     ///
     /// The commit starts with this call, and is sent even if the future is dropped. It is counted once, however often
     /// it is repeated.
