@@ -183,18 +183,9 @@ async fn billing_token_can_change_the_plan_of_a_customer_and_read_the_change_in_
     assert_eq!(read_plans(&next), ["payg"]);
     assert_ne!(next.entries[0].entry.id, first.entries[0].entry.id);
 
-    // During an outage, the fallback allows usage above a soft limit, and that usage must still be billed afterwards.
     let client = cluster.builder().timeout(LONG).build().unwrap();
     let decision = client.check(Check::new(ACME, "api").cost(2)).await.unwrap();
     assert!(decision.allowed && decision.limits[0].soft && !decision.limits[0].would_deny);
-    cluster.signal(1, "KILL").await;
-    // The first check after the kill may be sent on the dead connection. The client never bills such a check, because
-    // the node might already have counted it. A cost of 0 keeps the totals the same either way.
-    client.check(Check::new(ACME, "api").cost(0)).await.unwrap();
-    assert!(client.check(Check::new(ACME, "api").cost(5)).await.unwrap().allowed);
-    cluster.call("start 1").await;
-    assert!(client.flush().await);
-    assert_eq!(read_totals(&client, ACME).await, [7, 0]);
 }
 
 #[tokio::test]

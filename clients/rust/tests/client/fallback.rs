@@ -1,4 +1,5 @@
-//! Tests the fallback, which decides checks in the client while the cluster is unavailable.
+//! Tests the fallback, which decides checks in the client while the cluster is unavailable. The rules that all
+//! clients share are in `tests/data/scenarios.json`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -7,12 +8,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tallykeep_client::{
-    Check, Client, Cost, Decision, Fallback, Limit, NewEntry, OnExpiry, Period,
-};
+use tallykeep_client::{Check, Client, Cost, Decision, Fallback, Limit, OnExpiry, Period};
 
 use crate::fake::{FakeNode, ReceivedRequest, Reply, allow, dead_endpoint, problem};
 use crate::nodes::Cluster;
+use crate::unbilled::Unbilled;
 use crate::wait::wait_for;
 
 const TWO: Limit = Limit::new(2, 3_600_000);
@@ -61,15 +61,6 @@ async fn client_decides_checks_locally_in_every_kind_of_outage() {
             let client = Client::builder([&node.endpoint]).timeout(Duration::from_millis(50));
             let client = client.fallback(fallback).build().unwrap();
             assert_eq!(count_allowed(&client, "a", "t", Some(TWO)).await, passed);
-            for cost in [3, u64::MAX] {
-                assert!(
-                    !client
-                        .check(Check::new("b", "t").limits(TWO).cost(cost))
-                        .await
-                        .unwrap()
-                        .allowed
-                );
-            }
         }
     }
 }
@@ -191,214 +182,126 @@ async fn client_bills_an_expired_reservation_only_if_the_cluster_did_not_charge_
 }
 
 #[tokio::test]
-async fn commits_releases_and_resets_free_locally_counted_capacity_during_an_outage() {
+async fn reservation_of_the_fallback_can_be_extended() {
     let client = Client::new([dead_endpoint().await]).unwrap();
-    let reserve = async || {
-        client
-            .reserve(Check::new("a", "t").limits(TWO).cost(2), LONG, OnExpiry::Release)
-            .await
-            .unwrap()
-            .reservation
-    };
-    let first = reserve().await.unwrap();
-    assert!(reserve().await.is_none());
-    first.extend(LONG).await.unwrap();
-    first.release().await.unwrap();
-    reserve().await.unwrap().commit(Cost::All(1)).await.unwrap();
-    assert_eq!(count_allowed(&client, "a", "t", Some(TWO)).await, 1);
-    assert_eq!(count_allowed(&client, "a", "other", Some(TWO)).await, 2);
-
-    assert!(client.reset("a", "t", None).await.unwrap_err().is_outage());
-    assert_eq!(count_allowed(&client, "a", "t", Some(TWO)).await, 2);
-    assert_eq!(count_allowed(&client, "a", "other", Some(TWO)).await, 0);
-    let named = Limit { name: Some("x".to_owned()), ..TWO };
-    for (name, passed) in [("y", 2), ("y", 0), ("x", 2)] {
-        assert!(client.reset("b", "t", Some(name)).await.unwrap_err().is_outage());
-        assert_eq!(count_allowed(&client, "b", "t", Some(named.clone())).await, passed);
-    }
-    assert!(client.charge(Check::new("a", "t").limits(TWO), None).await.unwrap_err().is_outage());
-    assert!(client.refund("a", "t", 1, None).await.unwrap_err().is_outage());
-    assert!(client.log(&NewEntry::new("t", "a")).await.unwrap_err().is_outage());
+    let reserved = client.reserve(Check::new("a", "t").limits(TWO), LONG, OnExpiry::Release).await;
+    reserved.unwrap().reservation.unwrap().extend(LONG).await.unwrap();
 }
 
 #[tokio::test]
-async fn client_enforces_the_cached_limits_of_each_customer_during_an_outage() {
+async fn changed_plan_applies_in_an_outage_to_customers_that_were_cached_earlier() {
     let cluster = Cluster::start(1).await;
-    let limits = |requests| json!({"limits": {"requests": requests, "windowMs": 3_600_000}});
-    let plan = |change: Value| json!({"limits": {"1h": change}});
-    cluster.admin("policies/login", limits(3)).await;
-    cluster.admin("policies/model", limits(4)).await;
-    cluster.admin("policies/login/plans/pro", plan(json!({"requests": 5}))).await;
-    cluster.admin("policies/login/plans/trial", plan(json!({"soft": true}))).await;
-    let builder = cluster.builder().timeout(LONG);
-    let client = builder.clone().build().unwrap();
-    let change_and_check = async |identifier, change| {
-        client.change_terms(identifier, "login", change).await.unwrap();
+    cluster.call("run policy put login calls=3/1h").await;
+    let client = cluster.builder().timeout(LONG).build().unwrap();
+    for (identifier, requests) in [("early", 5), ("late", 6)] {
+        cluster.call(&format!("run plans put login pro calls={requests}")).await;
+        client.change_terms(identifier, "login", json!({"plan": "pro"})).await.unwrap();
         assert!(client.check(Check::new(identifier, "login")).await.unwrap().counted);
-    };
-    change_and_check("early", json!({"plan": "pro"})).await;
-    change_and_check("soft", json!({"plan": "trial"})).await;
-    change_and_check("anchored", json!({"billingPeriod": {"timeZone": "Asia/Tokyo"}})).await;
-    change_and_check("mallory", json!({"plan": "pro", "block": {}})).await;
-    change_and_check("former", json!({"plan": "pro"})).await;
-    change_and_check("former", json!({"remove": ["plan"]})).await;
-    // Raise the pro plan's limit to 6. The client sees the new limit only in the response for the customer `vip`. It
-    // must also apply that limit to the customer `early`, who is on the same plan.
-    cluster.admin("policies/login/plans/pro", plan(json!({"requests": 6}))).await;
-    change_and_check("vip", json!({"plan": "pro", "overrides": {"1h": {"requests": 7}}})).await;
-    let reserved = client.reserve(Check::new("a", "model"), LONG, OnExpiry::Release).await;
-    reserved.unwrap().reservation.unwrap().release().await.unwrap();
-    let end_ms = (UNIX_EPOCH.elapsed().unwrap().as_secs() + 3_600) * 1_000;
-    change_and_check("suspended", json!({"block": {"expiresTime": end_ms}})).await;
-
+    }
     cluster.signal(1, "KILL").await;
-    for (identifier, passed) in [
-        ("early", 6),
-        ("soft", 10),
-        ("anchored", 3),
-        ("vip", 7),
-        ("former", 3),
-        ("mallory", 0),
-        ("new", 3),
-    ] {
-        assert_eq!(count_allowed(&client, identifier, "login", None).await, passed, "{identifier}");
-    }
-    for (identifier, wait_s) in [("new", Some(1)), ("suspended", Some(1)), ("mallory", None)] {
-        let decision = client.check(Check::new(identifier, "login")).await.unwrap();
-        assert_eq!((decision.allowed, decision.retry_after_s), (false, wait_s), "{identifier}");
-    }
-    assert_eq!(count_allowed(&client, "a", "model", None).await, 4);
-    assert_eq!(count_allowed(&client, "a", "unknown", None).await, 0);
-    let new = builder.fallback_limit(TWO).build().unwrap();
-    assert_eq!(count_allowed(&new, "a", "login", None).await, 2);
+    assert_eq!(count_allowed(&client, "early", "login", None).await, 6);
 }
 
 #[tokio::test]
-async fn block_that_the_client_has_seen_holds_in_an_outage_until_it_expires_or_is_lifted() {
+async fn block_that_the_client_has_seen_holds_in_an_outage_until_it_expires() {
     let cluster = Cluster::start(1).await;
-    cluster.call("run policy put login 3/1h").await;
-    let [local, allow] = [Fallback::Local, Fallback::Allow]
-        .map(|one| cluster.builder().timeout(LONG).fallback(one).build().unwrap());
-    let change = async |identifier, change| {
-        local.change_terms(identifier, "login", change).await.unwrap();
-    };
-    let by_policy = |identifier| Check::new(identifier, "login");
-    let own = |identifier| by_policy(identifier).limits(TWO);
-    for identifier in ["own", "policy", "atomic", "reserved", "lifted", "lifted in a list"] {
-        change(identifier, json!({"block": {}})).await;
-    }
-    for check in [own("own"), by_policy("policy"), by_policy("lifted"), own("lifted in a list")] {
-        assert!(!local.check(check.clone()).await.unwrap().allowed);
-        assert!(!allow.check(check).await.unwrap().allowed);
-    }
-    local.check_all(&[own("bystander"), own("atomic")]).await.unwrap();
-    drop(local.reserve_all(&[own("reserved")], LONG, OnExpiry::Release).await.unwrap());
-    local.charge(own("own"), None).await.unwrap();
-    for identifier in ["lifted", "lifted in a list"] {
-        change(identifier, json!({"remove": ["block"]})).await;
-    }
-    assert!(local.check(own("lifted")).await.unwrap().allowed);
-    assert!(!local.check_all(&[own("lifted in a list"), own("own")]).await.unwrap().allowed);
+    let client = cluster.builder().timeout(LONG).build().unwrap();
     let end_ms = (UNIX_EPOCH.elapsed().unwrap().as_secs() + 4) * 1_000;
-    change("brief", json!({"block": {"expiresTime": end_ms}})).await;
-    assert!(!local.check(own("brief")).await.unwrap().allowed);
-
+    client.change_terms("a", "login", json!({"block": {"expiresTime": end_ms}})).await.unwrap();
+    let is_allowed =
+        async || client.check(Check::new("a", "login").limits(TWO)).await.unwrap().allowed;
+    assert!(!is_allowed().await);
     cluster.signal(1, "KILL").await;
-    for identifier in ["own", "policy", "atomic", "reserved"] {
-        for check in [own(identifier), by_policy(identifier)] {
-            let denial = local.check(check.clone()).await.unwrap();
-            assert_eq!((denial.allowed, denial.retry_after_ms), (false, None), "{check:?}");
-            assert!(allow.check(check).await.unwrap().allowed);
-        }
-    }
-    for identifier in ["bystander", "lifted", "lifted in a list"] {
-        assert_eq!(count_allowed(&local, identifier, "login", Some(TWO)).await, 2, "{identifier}");
-    }
-    assert_eq!(count_allowed(&local, "lifted", "login", None).await, 1);
-    assert_eq!(count_allowed(&local, "own", "other", Some(TWO)).await, 2);
-    wait_for("the block expires", async || local.check(own("brief")).await.unwrap().allowed).await;
+    wait_for("the block expires", is_allowed).await;
     assert!(UNIX_EPOCH.elapsed().unwrap().as_millis() + 100 >= end_ms.into());
 }
 
 #[tokio::test]
-async fn new_time_zone_continues_a_local_count_but_two_zones_in_one_request_keep_two() {
-    let client = Client::new([dead_endpoint().await]).unwrap();
-    let daily = |zone: &str| Limit {
-        period: Some(Period::Day),
-        time_zone: Some(zone.to_owned()),
-        ..Limit::new(3, 0)
-    };
-    for (zone, passed) in [("Europe/Berlin", 3), ("Europe/Paris", 0)] {
-        assert_eq!(count_allowed(&client, "a", "t", Some(daily(zone))).await, passed);
-    }
-    let zones = || ["UTC", "Asia/Tokyo"].map(daily);
-    assert_eq!(client.check(Check::new("b", "t").limits(zones())).await.unwrap().remaining, 2);
-    let checks = zones().map(|limit| Check::new("c", "t").limits(limit));
-    assert_eq!(client.check_all(&checks).await.unwrap().remaining, 2);
-}
-
-#[tokio::test]
-async fn denial_during_an_outage_has_a_retry_delay_only_if_a_retry_could_succeed() {
+async fn each_limit_in_a_denial_by_a_metered_fallback_limit_says_to_retry_in_a_second() {
     let builder = Client::builder([dead_endpoint().await]);
-    let month = Limit { period: Some(Period::Month), ..Limit::new(2, 0) };
-    let metered = |requests| Limit { metered: true, requests, ..month.clone() };
-    let own = Check::new("a", "t").limits([month.clone(), TWO]);
-    let by_policy = Check::new("a", "t");
-    for (builder, check, can_retry) in [
-        (builder.clone(), own.clone().cost(2), true),
-        (builder.clone(), by_policy.clone(), true),
-        (builder.clone().fallback(Fallback::Deny), own.clone(), true),
-        (builder.clone().fallback_limit(metered(2)), by_policy.clone().cost(3), true),
-        (builder.clone().fallback_limit(metered(0)), by_policy.clone(), true),
-        // The fallback limit denies this check. Expect a retry delay, because the cluster's real limit may be higher.
-        (builder.clone().fallback_limit(TWO), by_policy.clone().cost(3), true),
-        (builder.clone(), own.clone().cost(3), false),
-        (builder.clone(), own.clone().cost(u64::MAX), false),
-        (builder.clone(), own.clone().cost([("other", 1)]), false),
-        (builder.clone(), by_policy.clone().limits(Limit::new(0, 1)), false),
-        (builder.fallback(Fallback::Deny), by_policy.limits(Limit::new(0, 1)), false),
-    ] {
-        let client = builder.build().unwrap();
-        client.check(check.clone()).await.unwrap();
-        let denial = client.check(check.clone()).await.unwrap();
-        let waits = (denial.allowed, denial.retry_after_s, denial.retry_after_ms);
-        assert_eq!(waits, (false, can_retry.then_some(1), can_retry.then_some(1_000)), "{check:?}");
+    for requests in [0, 2] {
+        let month = Limit { period: Some(Period::Month), metered: true, ..Limit::new(requests, 0) };
+        let limits = [month, Limit::new(9, 3_600_000)];
+        let client = builder.clone().fallback_limit(limits).build().unwrap();
+        let denial = client.check(Check::new("a", "t").cost(3)).await.unwrap();
+        assert_eq!((denial.retry_after_s, denial.retry_after_ms), (Some(1), Some(1_000)));
+        let waits = Vec::from_iter(denial.limits.iter().map(|one| one.retry_after_ms));
+        assert_eq!(waits, [Some(1_000), None]);
         let soon_ms = (UNIX_EPOCH.elapsed().unwrap().as_secs() + 3) * 1_000;
-        let is_soon = |reset_ms, wait_ms| reset_ms < soon_ms && wait_ms == denial.retry_after_ms;
-        assert!(is_soon(denial.reset_time_ms, denial.retry_after_ms), "{denial:?}");
-        assert!(denial.limits.iter().all(|one| is_soon(one.reset_time_ms, one.retry_after_ms)));
+        assert!(denial.reset_time_ms < soon_ms, "{denial:?}");
+        assert!(denial.limits.iter().all(|one| one.reset_time_ms < soon_ms), "{denial:?}");
     }
 }
 
+/// Returns a client that has cached the policy `api`, and whose calls now fail with a 503 of this `code`.
+async fn start_outage(fallback: Fallback, code: &'static str) -> (FakeNode, Client) {
+    let limits = json!([
+        {"name": "hour", "requests": 2, "windowMs": 3_600_000},
+        {"name": "hard", "requests": 100, "period": "month", "metered": true},
+    ]);
+    let result = json!({"status": 200, "allowed": true, "remaining": 1, "resetTime": 1});
+    let body = json!({"results": [result], "policies": [{"type": "api", "limits": limits}]});
+    let node = FakeNode::start(move |index, _| match index {
+        0 => Reply::Complete(200, String::new(), body.to_string()),
+        _ => problem(503, code, "retry-after: 3600\r\n"),
+    })
+    .await;
+    let client =
+        Client::builder([&node.endpoint]).timeout(LONG).fallback(fallback).build().unwrap();
+    assert!(client.check(Check::new("a", "api")).await.unwrap().counted);
+    (node, client)
+}
+
 #[tokio::test]
-async fn check_all_counts_either_every_check_or_none_during_an_outage() {
-    let client = Client::new([dead_endpoint().await]).unwrap();
-    let check = |identifier, cost: u64| Check::new(identifier, "t").limits(TWO).cost(cost);
-    for (checks, allowed, remaining) in [
-        ([check("a", 1), check("b", 2)], true, [1, 0]),
-        ([check("a", 1), check("b", 1)], false, [1, 0]),
-        ([check("a", 1), check("a", 1)], false, [1, 1]),
-        ([check("c", 1), check("c", 1)], true, [1, 0]),
+async fn outage_warning_says_what_happened_to_each_kind_of_check_once() {
+    let log = Unbilled::capture();
+    let check = || Check::new("a", "api");
+    let free = || check().cost([("hour", 2)]);
+    let local = vec![
+        (free(), "allowed, and counted in this process"),
+        (free(), "denied by the count in this process"),
+        (Check::new("a", None).limits(Limit { soft: true, ..TWO }), "allowed without a count"),
+        (check(), "its limit is metered"),
+        (Check::new("a", "new"), "its policy is not cached (set fallback_limit"),
+    ];
+    for (fallback, code, checks) in [
+        (Fallback::Local, "warning_of_local", local),
+        (Fallback::Allow, "warning_of_allow", vec![(free(), "allowed without a count")]),
+        (Fallback::Deny, "warning_of_deny", vec![(free(), "denied by Fallback::Deny")]),
     ] {
-        let decision = client.check_all(&checks).await.unwrap();
-        assert_eq!((decision.allowed, decision.counted, decision.limit), (allowed, false, 2));
-        assert!(decision.results.iter().map(|one| one.remaining).eq(remaining), "{decision:?}");
+        let (_node, client) = start_outage(fallback, code).await;
+        for (check, _) in checks.iter().chain(&checks) {
+            client.check(check.clone()).await.unwrap();
+        }
+        let lines = log.find(code);
+        assert_eq!(lines.len(), checks.len(), "{lines:?}");
+        for (line, (_, expected)) in lines.iter().filter_map(Value::as_str).zip(checks) {
+            assert!(line.contains(expected), "{line}");
+            assert_eq!(line.contains("fallback_limit"), expected.contains("fallback_limit"));
+        }
     }
-    let denial = client.check_all(&[check("b", 1), check("d", 3)]).await.unwrap();
-    assert_eq!((denial.allowed, denial.retry_after_ms, denial.results.len()), (false, None, 2));
 }
 
 #[tokio::test]
-async fn client_does_not_enforce_soft_limits_during_an_outage() {
-    let endpoint = dead_endpoint().await;
-    let limits = [Limit { soft: true, ..Limit::new(1, 60_000) }, TWO];
-    for (fallback, remaining) in [(Fallback::Local, 0), (Fallback::Allow, 2)] {
-        let client = Client::builder([&endpoint]).fallback(fallback).build().unwrap();
-        let decision =
-            client.check(Check::new("a", None).limits(limits.clone()).cost(2)).await.unwrap();
-        assert_eq!((decision.allowed, decision.remaining), (true, remaining));
-        assert_eq!(count_allowed(&client, "a", "t", Some(limits[0].clone())).await, 10);
+async fn only_a_plain_check_with_its_own_limits_is_strict() {
+    let node = FakeNode::start(|_, _| problem(503, "no_leader", "retry-after: 3600\r\n")).await;
+    let builder = Client::builder([&node.endpoint]).timeout(LONG);
+    let own = || Check::new("a", "api").limits(TWO);
+    let failing = builder.clone().fallback(Fallback::Fail).build().unwrap();
+    failing.check(Check::new("a", "api")).await.unwrap_err();
+    failing.check(Check::new("a", None).limits(TWO)).await.unwrap_err();
+    failing.check_all(&[own()]).await.unwrap_err();
+    failing.reserve(own(), LONG, OnExpiry::Release).await.unwrap_err();
+    failing.charge(own(), None).await.unwrap_err();
+    let client = builder.build().unwrap();
+    for _ in 0..2 {
+        client.check(own()).await.unwrap();
     }
+    wait_for("a probe is sent", async || node.requests().len() == 7).await;
+    let requests = node.requests();
+    assert_eq!(requests[5].checks()[0]["strict"], true);
+    assert_eq!(requests.iter().filter(|one| one.body.contains("strict")).count(), 2);
+    assert_eq!(requests[1].checks()[0]["strict"], true, "a check without a type");
 }
 
 #[tokio::test]
@@ -434,8 +337,7 @@ async fn call_is_rejected_if_its_cost_names_an_unknown_limit() {
     let limit = json!({"name": "tokens", "requests": 100, "windowMs": 3_600_000});
     cluster.admin("policies/model", json!({"limits": limit})).await;
     let build = |one| cluster.builder().timeout(LONG).fallback(one).build();
-    let [local, allow, fail] =
-        [Fallback::Local, Fallback::Allow, Fallback::Fail].map(|one| build(one).unwrap());
+    let [local, fail] = [Fallback::Local, Fallback::Fail].map(|one| build(one).unwrap());
     let named = |name: &str| Cost::from([(name, 1)]);
     let many = Cost::ByName((0..9).map(|number| (number.to_string(), 1)).collect());
     let invalid_costs = [
@@ -447,35 +349,18 @@ async fn call_is_rejected_if_its_cost_names_an_unknown_limit() {
         Cost::from([]),
     ];
     for cost in &invalid_costs {
-        assert!(fail.check(Check::new("a", "model").cost(cost.clone())).await.is_err());
         assert!(local.charge(Check::new("a", "model").cost(cost.clone()), None).await.is_err());
         assert!(local.refund("a", "model", cost.clone(), None).await.is_err());
-    }
-    for is_up in [true, false] {
-        for client in [&local, &allow] {
-            let decision = client.check(Check::new("b", "model").cost(named("tokens"))).await;
-            assert_eq!(decision.map(|one| (one.allowed, one.counted)).unwrap(), (true, is_up));
-            for (cost, limit) in
-                invalid_costs.iter().flat_map(|cost| [(cost, None), (cost, Some(TWO))])
-            {
-                let checked =
-                    client.check(Check::new("a", "model").limits(limit.clone()).cost(cost.clone()));
-                let reserved = client.reserve(
-                    Check::new("a", "model").limits(limit).cost(cost.clone()),
-                    LONG,
-                    OnExpiry::Release,
-                );
-                for decision in [checked.await.unwrap(), reserved.await.unwrap().decision] {
-                    assert!(!decision.allowed && !decision.counted);
-                    assert_eq!(decision.retry_after_ms, None);
-                }
-            }
-        }
-        if is_up {
-            cluster.signal(1, "KILL").await;
+        for limit in [None, Some(TWO)] {
+            let check = Check::new("a", "model").limits(limit).cost(cost.clone());
+            assert!(fail.check(check.clone()).await.is_err());
+            let denial = local.check(check).await.unwrap();
+            assert_eq!(
+                (denial.allowed, denial.counted, denial.retry_after_ms),
+                (false, false, None)
+            );
         }
     }
-    assert!(allow.check(Check::new("a", "unseen").cost(named("other"))).await.unwrap().allowed);
 }
 
 #[tokio::test]

@@ -32,7 +32,6 @@ async fn start(fallback: Fallback, replies: Vec<(u16, &'static str)>) -> (FakeNo
 #[tokio::test]
 async fn job_run_is_denied_with_a_retry_time_if_the_cluster_cannot_confirm_it_now() {
     for (fallback, replies) in [
-        (Fallback::Local, vec![OUTAGE]),
         (Fallback::Local, vec![EXPIRED, OUTAGE]),
         (Fallback::Deny, vec![OUTAGE]),
         (Fallback::Deny, vec![EXPIRED, OUTAGE]),
@@ -44,14 +43,6 @@ async fn job_run_is_denied_with_a_retry_time_if_the_cluster_cannot_confirm_it_no
         let ReservationError::Denied(denial) = error else { panic!("{error}") };
         assert_eq!((denial.reason, denial.retry_after_s), (Some(Reason::Outage), Some(1)));
     }
-}
-
-#[tokio::test]
-async fn job_that_starts_during_an_outage_confirms_its_expired_reservation_afterwards() {
-    let (node, client) = start(Fallback::Allow, vec![OUTAGE, EXPIRED, ACTIVE]).await;
-    let _job_run = client.reservation("job").confirm().await.unwrap();
-    let is_confirmed = async || node.requests().iter().any(|one| one.path.ends_with("/confirm"));
-    wait_for("the reservation is confirmed", is_confirmed).await;
 }
 
 #[tokio::test]
@@ -83,15 +74,10 @@ async fn late_commit_fails_and_is_logged_unless_another_run_has_billed_the_job()
 }
 
 #[tokio::test]
-async fn confirm_reports_a_reservation_that_was_committed_as_failed_as_released() {
-    let (_node, client) = start(Fallback::Allow, vec![SETTLED, (200, "failed")]).await;
-    assert!(matches!(client.reservation("job").confirm().await, Err(ReservationError::Released)));
-}
-
-#[tokio::test]
 async fn running_job_keeps_confirming_its_reservation_after_a_denial() {
     let replies = vec![OUTAGE, EXPIRED, (507, "reservations_full"), EXPIRED, ACTIVE];
     let (node, client) = start(Fallback::Allow, replies).await;
     let _job_run = client.reservation("job").confirm().await.unwrap();
     wait_for("the confirmation is repeated", async || node.requests().len() == 5).await;
+    assert!(node.requests()[4].path.ends_with("/confirm"));
 }

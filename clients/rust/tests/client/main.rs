@@ -12,7 +12,6 @@ mod isolation;
 mod itemized_bills;
 mod job_runs;
 mod manual;
-mod metered;
 mod mistakes;
 mod nodes;
 mod outages;
@@ -20,7 +19,6 @@ mod pending;
 mod reservations;
 #[path = "../../../../tests/support/seeded.rs"]
 mod seeded;
-mod selling;
 #[cfg(feature = "rustls")]
 mod tls;
 mod unacknowledged;

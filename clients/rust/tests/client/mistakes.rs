@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{
     Check, Client, Cost, ErrorKind, Exclusions, Fallback, Filter, Format, Limit, NewEntry,
-    OnExpiry, Period, Query, Reason, Reservation,
+    OnExpiry, Period, Query, Reservation,
 };
 use uuid::Uuid;
 
@@ -150,7 +150,8 @@ async fn check_that_can_never_be_allowed_logs_its_type_and_the_reason_once() {
             ([].into(), "1 to 8 names"),
             ([(hostile.as_str(), 1)].into(), "control characters"),
         ];
-        for (index, (cost, expected)) in costs.into_iter().enumerate() {
+        // Under `Fallback::Allow`, a cost may exceed a limit.
+        for (index, (cost, expected)) in costs.into_iter().enumerate().skip(usize::from(at == 2)) {
             for call in ["check", "check_all", "reserve", "wait"] {
                 let type_ = format!("never {at} {index} {call}.");
                 let limits = [name_limit("tokens", 1_000), name_limit("minute", 60)];
@@ -280,18 +281,8 @@ async fn usage_is_still_billed_if_the_recorded_cost_is_invalid() {
     bills.extend(record_wrong_costs(&client, "cached").await);
     let explicit = reserve(&client, "explicit", [("a", 10)]).await;
     explicit.commit(Cost::from([("a", 3), ("typo", 2)])).await.unwrap();
-    let new = cluster.builder().timeout(LONG).fallback(Fallback::Allow).build().unwrap();
-    for (identifier, recorded, bill) in [
-        ("uncached partly", Cost::from([("a", 3), ("typo", 2)]), [6, 0]),
-        ("uncached wholly", [("typo", 2)].into(), [20, 20]),
-    ] {
-        for _ in 0..2 {
-            reserve(&new, identifier, 10).await.commit(recorded.clone()).await.unwrap();
-        }
-        bills.push((identifier.to_owned(), bill));
-    }
     cluster.call("start 1").await;
-    assert!(client.flush().await && new.flush().await);
+    assert!(client.flush().await);
     assert_eq!(read_totals(&client, "explicit").await, [3, 0]);
     for (identifier, bill) in bills {
         assert_eq!(read_totals(&client, &identifier).await, bill, "{identifier}");
@@ -304,11 +295,12 @@ async fn usage_is_still_billed_if_the_recorded_cost_is_invalid() {
 }
 
 #[tokio::test]
-async fn block_denies_a_check_with_its_own_limits_without_waiting() {
-    let cluster = Cluster::start(1).await;
-    let client = cluster.builder().timeout(LONG).build().unwrap();
-    client.change_terms("mallory", "login", json!({"block": {}})).await.unwrap();
-    let check = Check::new("mallory", "login").limits(Limit::new(5, 60_000));
-    let decision = client.with_wait(Duration::MAX).check(check).await.unwrap();
-    assert_eq!((decision.reason, decision.retry_after_ms), (Some(Reason::Blocked), None));
+async fn cost_that_several_checks_of_uncached_policies_may_own_is_logged_as_not_billed() {
+    Unbilled::capture();
+    let builder = Client::builder([dead_endpoint().await]);
+    let client = builder.fallback(Fallback::Allow).build().unwrap();
+    let checks = ["ambiguous 1", "ambiguous 2"].map(|one| Check::new(one, "api").cost([("a", 10)]));
+    let reserved = client.reserve_all(&checks, LONG, OnExpiry::Release).await.unwrap();
+    reserved.reservation.unwrap().record([("a", 3), ("b", 2)]);
+    assert!(find_line("ambiguous 1").contains(r#"Not billed: {"b":2}"#));
 }

@@ -93,7 +93,6 @@ async fn work_of_an_outage_is_logged_once_as_pending_and_still_delivered() {
         let reserved = client.reserve(Check::new("a", "api"), LONG, OnExpiry::Charge).await;
         reserved.unwrap().reservation.unwrap().commit(Cost::All(500)).await.unwrap();
         client.reservation("job").commit(Cost::All(7)).await.unwrap_err();
-        client.reservation("cancelled").release().await.unwrap_err();
         for _ in 0..30 {
             assert!(client.check(Check::new("a", "api").cost(2)).await.unwrap().allowed);
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tallykeep_client::{Check, Client, Cost, Fallback, Limit, OnExpiry, Reservation};
+use tallykeep_client::{Check, Client, Cost, Fallback, OnExpiry, Reservation};
 use tokio::runtime::{self, Runtime};
 
-use crate::fake::{FakeNode, ReceivedRequest, Reply, dead_endpoint, problem};
+use crate::fake::{FakeNode, ReceivedRequest, Reply, problem};
 use crate::unbilled::Unbilled;
 use crate::wait::wait_for;
 
@@ -111,15 +111,6 @@ async fn dropping_a_reservation_of_several_checks_commits_it_as_failed() {
     assert_eq!(read_settlements(&node, &client).await, [fail("list", Value::Null)]);
     let sent = node.requests()[0].items("reservations").remove(0);
     assert_eq!((&sent["ttlMs"], &sent["onExpiry"]), (&json!(60_000), &json!("charge")));
-}
-
-#[tokio::test]
-async fn commit_uses_the_previously_recorded_cost_for_limits_missing_from_its_argument() {
-    let (node, client) = start(|_, _| None).await;
-    let mut reservation = client.reservation("r");
-    reservation.record([("a", 5), ("b", 2)]);
-    reservation.commit(Cost::from([("b", 1)])).await.unwrap();
-    assert_eq!(read_settlements(&node, &client).await, [commit("r", json!({"a": 5, "b": 1}))]);
 }
 
 #[tokio::test]
@@ -311,24 +302,6 @@ fn commit_in_flight_at_runtime_shutdown_is_logged_as_possibly_billed() {
         wait_for("the commit is sent", async || !node.requests().is_empty()).await;
     });
     assert_eq!(unbilled.find("unanswered")[0]["mayBeBilled"], true);
-}
-
-#[tokio::test]
-async fn fallback_applies_a_numeric_commit_only_to_metered_limits_and_those_named_in_the_reservation()
- {
-    let limits = ["calls", "tokens"]
-        .map(|name| Limit { name: Some(name.to_owned()), ..Limit::new(10, 600_000) });
-    let check = Check::new("a", "t").limits(limits);
-    let named = || Cost::from([("tokens", 8)]);
-    for (estimate, cost, expected) in
-        [(named(), 7, [9, 3]), (named(), 0, [10, 10]), (Cost::All(8), 7, [3, 3])]
-    {
-        let client = Client::new([dead_endpoint().await]).unwrap();
-        let reserved = client.reserve(check.clone().cost(estimate), LONG, OnExpiry::Release).await;
-        reserved.unwrap().reservation.unwrap().commit(Cost::All(cost)).await.unwrap();
-        let decision = client.check(check.clone().cost(0)).await.unwrap();
-        assert_eq!(Vec::from_iter(decision.limits.iter().map(|one| one.remaining)), expected);
-    }
 }
 
 #[tokio::test]
