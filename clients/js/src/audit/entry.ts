@@ -9,6 +9,7 @@ import { isLongerThan, toUtf8 } from "../util/bytes.js";
 import { truncateWithDigest, normalizeName } from "../util/name.js";
 import { parseId, spellDistinctId } from "../util/values.js";
 import { createReplacer, expandBuiltIn } from "./built-ins.js";
+import { parseVerbatim } from "./exact-json.js";
 
 /** Maximum size of an entry's JSON. The log rejects bodies larger than 2^20 bytes. */
 const ENTRY_BYTES_MAX = 1_000_000;
@@ -39,7 +40,7 @@ interface Alteration {
  */
 export function serializeEntry(entry: object, bytesMax: number = ENTRY_BYTES_MAX): string {
   const json = stringify(spellIds(entry as Fields));
-  return isLongerThan(json, bytesMax) ? truncateEntry(JSON.parse(json) as Fields, bytesMax) : json;
+  return isLongerThan(json, bytesMax) ? truncateEntry(parseVerbatim(json) as Fields, bytesMax) : json;
 }
 
 /**
@@ -109,7 +110,8 @@ function toSerializable(value: unknown, ancestors: readonly object[]): unknown {
 /** Truncates values, largest first, until the entry fits. If that is not enough, truncates `details` as a whole. */
 function truncateEntry(entry: Fields, bytesMax: number): string {
   const { details } = entry;
-  const isObject = typeof details === "object" && details !== null && !Array.isArray(details);
+  const isObject =
+    typeof details === "object" && details !== null && !Array.isArray(details) && !JSON.isRawJSON(details);
   const short: Fields = { ...entry, ...(isObject ? { details: { ...details } } : {}) };
   const values = [
     ...(isObject ? listFields(short.details as Fields, "/details/", []) : []),

@@ -20,6 +20,18 @@ export function parseExactly(text: string): unknown {
   return JSON.parse(exact);
 }
 
+/** Like `JSON.parse`, except that a number that JavaScript would round becomes raw JSON, which keeps its digits. */
+export function parseVerbatim(text: string): unknown {
+  try {
+    return JSON.parse(text, (_, value, { source }) =>
+      typeof value === "number" && !isExact(source!) ? JSON.rawJSON(source!) : value,
+    );
+  } catch {
+    // Only parsing with a reviver overflows the stack on deeply nested values.
+    return JSON.parse(text);
+  }
+}
+
 function isExact(token: string): boolean {
   if (token.length <= DIGITS_SAFE && !/e/i.test(token)) return true;
   return canonicalize(token) === canonicalize(String(Number(token)));

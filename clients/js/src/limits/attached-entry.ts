@@ -1,6 +1,7 @@
 /** Audit entries that are stored together with a bill. */
 
 import { serializeEntry } from "../audit/entry.js";
+import { parseVerbatim } from "../audit/exact-json.js";
 import type { AuditEntry } from "../audit/log.js";
 import { isRecord } from "../util/validate.js";
 
@@ -27,5 +28,5 @@ export function buildEntryFields(entry: unknown, entryBinding: string | undefine
   let json = serializeEntry(isRecord(entry) ? entry : { details: entry }, BYTES_MAX);
   // Very many short fields cannot be cut one by one.
   if (json.length > 2 * BYTES_MAX) json = serializeEntry({ details: json }, BYTES_MAX);
-  return { entry: JSON.parse(json), entryBinding };
+  return { entry: parseVerbatim(json) as object, entryBinding };
 }

@@ -332,7 +332,11 @@ function selectReserved(limits: readonly Limit[], cost: Cost): Limit[] {
 function computeCharges(reserved: Cost, actual: Cost | undefined, metered: Limit[] | undefined): Cost[] {
   if (actual === undefined) return [reserved];
   const computeCost = (name: string | undefined) => costForLimit({ name }, actual, costForLimit({ name }, reserved, 0));
-  if (metered) return selectReserved(metered, reserved).map(({ name }) => ({ [name!]: computeCost(name) }));
+  if (metered) {
+    // Each charge stores the attached entry, so all limits share one.
+    const amounts = selectReserved(metered, reserved).map(({ name }) => [name!, computeCost(name)] as const);
+    return [Object.fromEntries(amounts.filter(([, amount]) => amount > 0))];
+  }
   if (typeof reserved === "object") return [mapCost(reserved, (_, name) => computeCost(name))];
   if (typeof actual === "number") return [actual];
   // Only a number reaches limits with unknown names. It must not exceed the cost in any named limit.
