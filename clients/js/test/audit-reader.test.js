@@ -98,6 +98,8 @@ test("a query filtered by a list of types and a details field returns only entri
   assert.equal((await client.query({ type: ["b"] })).entries.length, 2);
   const exported = await client.export({ format: "json", contains: "b\n", writtenBy: entries[0].writtenBy });
   assert.equal(JSON.parse(await textOf(exported)).count, 2);
+  const countMatches = async (ignoreCase) => (await client.query({ contains: "B\n", ignoreCase })).entries.length;
+  assert.deepEqual([await countMatches(false), await countMatches(true)], [0, 2]);
   const refined = { typePrefix: ["a", "b"], exclude: { type: "a", details: { "order.id": 1 } } };
   const remaining = (await client.query(refined)).entries;
   assert.equal(remaining.map(({ type, details }) => type + details.order.id).join(), "b2");

@@ -55,12 +55,12 @@ async function generateLoad(concurrency, shouldStop, call) {
   return results;
 }
 
-for (const [description, signal, repair] of [
-  ["the leader is killed", "SIGKILL", (id) => cluster.start(id)],
-  ["the leader freezes", "SIGSTOP", (id) => cluster.signal(id, "SIGCONT")],
+for (const [description, signal, repair, options] of [
+  ["the leader is killed, with the default timeout", "SIGKILL", (id) => cluster.start(id), {}],
+  ["the leader freezes", "SIGSTOP", (id) => cluster.signal(id, "SIGCONT"), { timeoutMs: 30_000 }],
 ]) {
   test(`no call fails while ${description}`, async (t) => {
-    const client = new Client({ url: cluster.url, timeoutMs: 30_000 });
+    const client = new Client({ url: cluster.url, ...options });
     let checks = 0;
     let entries = 0;
     let shouldStop = false;

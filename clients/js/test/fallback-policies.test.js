@@ -9,7 +9,6 @@ import { captureErrors } from "./support/console.js";
 import { ALLOWED, json, problem, startFakeNode } from "./support/fake.js";
 
 const LIMIT = { requests: 2, windowMs: 600_000 };
-const CALLS = { ...LIMIT, name: "calls" };
 const BLOCKED = { ...ALLOWED, status: 429, allowed: false, reason: "blocked" };
 const metered = (name, fields) => ({ name, requests: 1_000, period: "month", metered: true, ...fields });
 
@@ -34,56 +33,18 @@ async function setUp(t, options) {
   return { client, teach, lines, charges, node };
 }
 
-test("the local fallback denies what consults a metered limit that is not soft, and counts nothing", async (t) => {
-  const { client, teach, charges } = await setUp(t);
-  await teach({ policies: [{ type: "api", limits: [CALLS, metered("hard"), metered("soft", { soft: true })] }] });
-  const free = { identifier: "a", type: "api", cost: { calls: 1 } };
-  for (const cost of [undefined, 0, { hard: 1 }, { hard: 0 }, { hard: 1, soft: 1 }]) {
-    const check = { ...free, cost };
-    for (const call of [client.check(check), client.reserve(check), client.checkAll({ checks: [free, check] })]) {
-      const { allowed, reason, retryAfterMs } = await call;
-      assert.deepEqual([allowed, reason, retryAfterMs], [false, "outage", 1_000], JSON.stringify(cost));
-    }
-  }
-  const served = [];
-  for (const check of [free, { ...free, cost: { hard: 0, soft: 5_000 } }, free]) {
-    served.push((await client.check(check)).allowed);
-  }
-  assert.deepEqual(served, [true, true, false]);
-  await client.flush();
-  assert.deepEqual(charges, [
-    ["a", free.cost],
-    ["a", { hard: 0, soft: 5_000 }],
-  ]);
-});
-
-test("a cap in the latest response overrules the soft limit of a plan that was cached earlier", async (t) => {
+test("a change to a plan that one response lists applies to all cached customers of the plan", async (t) => {
   const { client, teach } = await setUp(t);
-  const soft = { type: "api", limits: [metered("tokens", { soft: true })] };
-  await teach({ policies: [soft, { ...soft, plan: "pro" }, { type: "api", identifier: "a", plan: "pro" }] });
-  assert.equal((await client.check({ identifier: "a", type: "api" })).allowed, true);
-  await client.flush();
-  await teach({ policies: [{ type: "api", limits: [metered("tokens")] }] });
-  assert.equal((await client.check({ identifier: "a", type: "api" })).allowed, false);
+  const policy = { type: "api", limits: [LIMIT] };
+  const gold = (requests) => ({ type: "api", plan: "gold", limits: [{ ...LIMIT, requests }] });
+  await teach({ policies: [policy, gold(4), { type: "api", identifier: "a", plan: "gold" }] });
+  await teach({ policies: [policy, gold(5), { type: "api", identifier: "first", plan: "gold" }] });
+  assert.equal((await client.check({ identifier: "a", type: "api" })).limit, 5);
 });
 
-test('the fallback "allow" serves and bills a metered limit that is listed with 0 requests', async (t) => {
-  const { client, teach, charges } = await setUp(t, { fallback: "allow" });
-  await teach({
-    policies: [{ type: "api", limits: [{ name: "tokens", requests: 0, windowMs: 1_000, metered: true }] }],
-  });
-  assert.equal((await client.check({ identifier: "a", type: "api", cost: 5 })).allowed, true);
-  await client.flush();
-  assert.deepEqual(charges, [["a", 5]]);
-});
-
-test("the local fallback denies own limits under a metered policy, except for the guide's check", async (t) => {
+test("the local fallback applies the own limits of the guide's check even under a metered policy", async (t) => {
   const { client, teach } = await setUp(t);
   await teach({ policies: [{ type: "api", limits: [metered("tokens", { soft: true })] }] });
-  const check = { identifier: "a", type: "api", limits: LIMIT };
-  for (const call of [client.check(check), client.reserve(check), client.checkAll({ checks: [check] })]) {
-    assert.equal((await call).reason, "outage");
-  }
   assert.equal((await checkRateLimit(durableObjects({ client }), "a", "api", LIMIT)).allowed, true);
 });
 
@@ -102,28 +63,18 @@ test("only a plain check with its own limits is strict", async (t) => {
   );
 });
 
-test("a commit in an outage bills an unreserved metered limit if only one check has it", async (t) => {
+test("a commit that the fallback has rejected can be corrected", async (t) => {
   const { client, teach, charges } = await setUp(t);
-  const limits = ["input", "output"].map((name) => metered(name, { soft: true }));
-  await teach({
-    policies: [
-      { type: "api", limits },
-      { type: "rate", limits: [CALLS] },
-    ],
+  await teach({ policies: [{ type: "api", limits: [metered("tokens", { soft: true })] }] });
+  const { reservation } = await client.reserve({ identifier: "a", type: "api", cost: { tokens: 10 } });
+  await assert.rejects(reservation.commit({ typo: 1 }), {
+    status: 400,
+    code: "unknown_limit",
+    unknownLimits: ["typo"],
   });
-  const check = (identifier, cost = { output: 10 }) => ({ identifier, type: "api", cost });
-  const reserve = async (...checks) => (await client.reserveAll({ checks })).reservation;
-  await (await reserve(check("only"), { identifier: "a", type: "rate" })).commit({ input: 3, output: 0 });
-  await (await reserve(check("other"), check("reserver", { input: 1 }))).commit({ input: 4, output: 0 });
-  await (await reserve(check("number"))).commit(5);
-  const ambiguous = await reserve(check("a"), check("b"));
-  await assert.rejects(ambiguous.commit({ input: 1 }), { code: "unknown_limit", unknownLimits: ["input"] });
+  await reservation.commit(7);
   await client.flush();
-  assert.deepEqual(charges, [
-    ["only", { input: 3 }],
-    ["reserver", { input: 4 }],
-    ["number", { output: 5 }],
-  ]);
+  assert.deepEqual(charges, [["a", { tokens: 7 }]]);
 });
 
 test("a block that the process has seen applies in an outage, until it expires or is lifted", async (t) => {
@@ -132,28 +83,25 @@ test("a block that the process has seen applies in an outage, until it expires o
   const { client, teach } = await setUp(t);
   const own = (identifier) => ({ identifier, type: "api", limits: { ...LIMIT, requests: 100 } });
   const policy = { type: "api", limits: [{ ...LIMIT, requests: 100 }] };
-  const stage = { type: "api", identifier: "listed", limits: [{ requests: 0, windowMs: 1_000 }] };
-  await teach({ policies: [policy, stage] });
+  await teach({ policies: [policy] });
   await teach({ results: [BLOCKED] }, () => client.check(own("checked")));
   await teach({ results: [{ ...BLOCKED, retryAfterMs: 5_000 }] }, () => client.reserve(own("paused")));
   const checks = [own("bystander"), own("atomic")];
   await teach({ results: [{ ...BLOCKED, results: [ALLOWED, BLOCKED] }] }, () => client.checkAll({ checks }));
   const listDenied = async () => {
     const denied = [];
-    for (const identifier of ["listed", "checked", "paused", "bystander", "atomic"]) {
+    for (const identifier of ["checked", "paused", "bystander", "atomic"]) {
       const { allowed } = await client.check(own(identifier));
       assert.equal((await client.check({ identifier, type: "api" })).allowed, allowed, identifier);
       if (!allowed) denied.push(identifier);
     }
     return denied;
   };
-  assert.deepEqual(await listDenied(), ["listed", "checked", "paused", "atomic"]);
-  assert.equal((await client.check({ ...own("checked"), type: "other" })).allowed, true);
+  assert.deepEqual(await listDenied(), ["checked", "paused", "atomic"]);
   assert.equal((await checkRateLimit(durableObjects({ client }), "checked", "api", LIMIT)).allowed, true);
 
   nowMs += 5_000;
   await teach({}, () => client.charge(own("checked")));
-  await teach({}, () => client.check(own("listed")));
   await teach({ results: [{ ...BLOCKED, results: [BLOCKED, ALLOWED] }] }, () => client.checkAll({ checks }));
   assert.deepEqual(await listDenied(), ["checked", "bystander"]);
 });

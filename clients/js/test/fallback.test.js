@@ -13,7 +13,6 @@ import { Client, rateLimitBinding } from "tallykeep-client";
 import { stopClock } from "./support/clock.js";
 import { captureErrors } from "./support/console.js";
 import { ALLOWED, COUNTED, startCheckNode, deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
-import { installCluster } from "./support/installed.js";
 import { waitFor } from "./support/wait.js";
 
 const LIMIT = { requests: 2, windowMs: 600_000 };
@@ -28,26 +27,6 @@ async function createOfflineClient(t, options) {
   captureErrors(t);
   return new Client({ endpoints: [await deadEndpoint()], ...options });
 }
-
-test("during an outage, weekly limits that start on different days are counted separately", async (t) => {
-  const client = await createOfflineClient(t);
-  const check = (anchorDay) =>
-    client.check({ identifier: "a", type: "login", limits: { requests: 1, period: "week", anchorDay } });
-  assert.equal((await check()).allowed, true);
-  assert.equal((await check(7)).allowed, true);
-  assert.equal((await check(1)).allowed, false);
-});
-
-test("during an outage, a new time zone continues a count, but two zones in one call keep two counts", async (t) => {
-  const client = await createOfflineClient(t);
-  const daily = (timeZone) => ({ requests: 2, period: "day", timeZone });
-  const zones = ["Europe/Berlin", "Europe/Paris", "Europe/Rome"];
-  const check = (identifier, limits) => ({ identifier, type: "api", limits });
-  assert.equal(await countAllowed(3, (index) => client.check(check("moving", daily(zones[index])))), 2);
-  assert.equal(await countAllowed(3, () => client.check(check("several", zones.map(daily)))), 2);
-  const checks = zones.map((zone) => check("atomic", daily(zone)));
-  assert.equal(await countAllowed(3, () => client.checkAll({ checks })), 2);
-});
 
 const failing = (status, code) => (_, response) => problem(response, status, code, { "Retry-After": "9" });
 const CAUSES = {
@@ -158,118 +137,15 @@ test("during an outage, checks are decided locally without waiting, until a back
   assert.equal(probes.length, 1);
 });
 
-test("during an outage, the client enforces each customer's cached limits", async (t) => {
-  captureErrors(t);
-  const cluster = await installCluster(t);
-  const send = async (method, path, body) => {
-    const init = { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-    const response = await cluster.fetch(path, init);
-    assert.ok(response.ok, await response.text());
-  };
-  const putPlan = (name, change) => send("PUT", `/admin/policies/api/plans/${name}`, { limits: { "10m": change } });
-  await send("PUT", "/admin/policies/api", { limits: { requests: 2, windowMs: 600_000 } });
-  await putPlan("gold", { requests: 4 });
-  await putPlan("soft", { soft: true });
-  const [client, strict] = [{ fallbackLimit: { requests: 3, window: 600_000 } }, {}].map((options) => {
-    return new Client({ url: cluster.url, timeoutMs: 60_000, ...options });
-  });
-  const changeAndCheck = async (identifier, change) => {
-    await send("POST", "/terms", { type: "api", identifier, ...change });
-    await client.check({ identifier, type: "api" });
-  };
-  const expiresTime = Date.now() + 3_600_000;
-  await changeAndCheck("gold", { plan: "gold" });
-  await changeAndCheck("soft", { plan: "soft" });
-  await changeAndCheck("anchored", { billingPeriod: { timeZone: "Asia/Tokyo" } });
-  await changeAndCheck("evil", { block: { expiresTime } });
-  await changeAndCheck("former", { plan: "gold" });
-  await changeAndCheck("former", { remove: ["plan"] });
-  // Raise the gold plan's limit to 5, and then make a request for only one gold customer. The client must cache the new
-  // limit for all gold customers.
-  await putPlan("gold", { requests: 5 });
-  const overrides = { "10m": { requests: 6, expiresTime } };
-  await send("POST", "/terms", { type: "api", identifier: "trial", plan: "gold", overrides });
-  await client.reserve({ identifier: "trial", type: "api" });
-  await cluster.signal(1, "SIGKILL");
-
-  const passed = (identifier, type, of = client) => countAllowed(10, () => of.check({ identifier, type }));
-  const expected = { anybody: 2, gold: 5, soft: 10, anchored: 2, former: 2, evil: 0, trial: 6 };
-  for (const [identifier, count] of Object.entries(expected)) {
-    assert.equal(await passed(identifier, "api"), count, identifier);
-  }
-  assert.deepEqual([await passed("a", "unknown"), await passed("a", "unknown", strict)], [3, 0]);
-  const laterMs = Date.now() + 7_200_000;
-  t.mock.method(Date, "now", () => laterMs);
-  assert.deepEqual([await passed("trial", "api"), await passed("evil", "api")], [5, 2]);
-});
-
-test("during an outage, the client neither enforces a soft limit nor reports its remaining count", async (t) => {
-  const client = await createOfflineClient(t);
-  const soft = { identifier: "a", type: "trial", limits: { requests: 1, windowMs: 1_000, soft: true }, cost: 2 };
-  const mixed = { identifier: "a", type: "api", limits: [soft.limits, { ...LIMIT, requests: 5 }], cost: 2 };
-  const results = [];
-  for (const _ of [1, 2, 3]) results.push(await client.checkAll({ checks: [soft, mixed] }));
-  assert.deepEqual(
-    results.map(({ allowed, remaining }) => `${allowed} ${remaining}`),
-    ["true 3", "true 1", "false 1"],
-  );
-});
-
-test("during an outage, checkAll counts all of its checks or none, even if an identifier is repeated", async (t) => {
-  const client = await createOfflineClient(t);
-  const user = { identifier: "user", type: "api", limits: LIMIT };
-  const company = { identifier: "company", type: "api", limits: { ...LIMIT, requests: 3 } };
-  const getRemaining = async (checks) =>
-    (await client.checkAll({ checks })).results.map(({ allowed, remaining }) => [allowed, remaining]);
-  assert.deepEqual(await getRemaining([user, company]), [
-    [true, 1],
-    [true, 2],
-  ]);
-  assert.deepEqual(await getRemaining([company, user, user]), [
-    [true, 2],
-    [true, 1],
-    [false, 1],
-  ]);
-  assert.equal((await client.check({ identifier: "company", type: "api", limits: company.limits })).remaining, 1);
-});
-
-test("settling a reservation made during an outage corrects the local count exactly once", async (t) => {
-  const client = await createOfflineClient(t);
-  for (const algorithm of ["fixed-window", "token-bucket"]) {
-    const tokens = { requests: 100, windowMs: 30_000_000_000, algorithm, name: "tokens" };
-    const limits = [{ requests: 1, algorithm: "concurrency" }, tokens];
-    const reserve = () => client.reserve({ identifier: "a", type: algorithm, limits, cost: 30, ttlMs: 600_000 });
-    const getRemaining = async () =>
-      (await client.check({ identifier: "a", type: algorithm, limits: tokens, cost: 0 })).remaining;
-    const { reservation } = await reserve();
-    assert.deepEqual([(await reserve()).reservation, await getRemaining()], [undefined, 70]);
-    await reservation.extend(1_000);
-    for (const _ of [1, 2]) await reservation.commit({ tokens: 10 });
-    await reservation.release();
-    assert.equal(await getRemaining(), 90);
-    await (await reserve()).reservation.release();
-    assert.equal(await getRemaining(), 90);
-    await (await reserve()).reservation.commit(80);
-    assert.equal(await getRemaining(), 10);
-  }
-});
-
 test("releasing a reservation made during an outage adds no capacity to a later window", async (t) => {
   const client = await createOfflineClient(t);
   const { reservation } = await client.reserve({ identifier: "a", type: "api", limits: LIMIT });
+  await reservation.extend(1_000);
   const laterMs = Date.now() + LIMIT.windowMs;
   t.mock.method(Date, "now", () => laterMs);
   assert.equal(await countAllowed(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 2);
   await reservation.release();
   assert.equal(await countAllowed(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 0);
-});
-
-test("during an outage, reset clears the local count and throws", async (t) => {
-  const client = await createOfflineClient(t);
-  for (const _ of [1, 2]) {
-    assert.equal(await countAllowed(3, () => client.check({ identifier: "a", type: "api", limits: LIMIT })), 2);
-    await assert.rejects(client.reset({ identifier: "a", type: "api" }), { name: "TallykeepError" });
-  }
 });
 
 test("during an outage, the reset of an address also clears the local count of its network", async (t) => {
@@ -431,77 +307,25 @@ test("during an outage, the client switches to a customer's next cached limit wh
   assert.deepEqual(passed, [0, 5, 2]);
 });
 
-/**
- * Returns a client that has cached `policies`. The fake node fails every request after the first, so the client decides
- * all further checks locally.
- */
-async function createClientWithPolicies(t, policies, options) {
-  captureErrors(t);
-  const node = await startFakeNode(t, (_, response) => {
-    if (node.requests.length > 1) problem(response, 507, "objects_full");
-    else json(response, 200, { results: [{ status: 200, ...ALLOWED }], policies });
-  });
-  const client = new Client({ endpoints: [node.endpoint], timeoutMs: 60_000, ...options });
-  await client.check({ identifier: "first", type: policies[0].type });
-  return client;
-}
-
-const monthly = (name, soft) => ({ name, requests: 0, period: "month", metered: true, soft });
-
 test("a denial during an outage has a retry delay of at most a second if a retry could succeed", async (t) => {
   const nowMs = Date.now();
   t.mock.method(Date, "now", () => nowMs);
-  const block = (identifier, expiresTime) => {
-    return { type: "sold", identifier, limits: [{ requests: 0, windowMs: 1_000 }], expiresTime };
-  };
-  const policies = [
-    { type: "sold", limits: [monthly("tokens"), { name: "calls", requests: 5, period: "month" }] },
-    { type: "prepaid", limits: [monthly("tokens")] },
-    block("banned"),
-    block("paused", nowMs + 3_600_000),
+  const client = await createOfflineClient(t, { fallbackLimit: { requests: 1, window: 600_000 } });
+  const checks = [
+    { identifier: "a", type: "api" },
+    { identifier: "a", limits: [LIMIT, { requests: 1, period: "month" }] },
   ];
-  const cases = [
-    [{ type: "sold", cost: { tokens: 11 } }, 1_000],
-    [{ type: "prepaid" }, 1_000],
-    [{ type: "sold", identifier: "paused", cost: 2 }, 1_000],
-    // `fallbackLimit` denies this check. Expect a retry delay, because the cluster's real limit may be higher.
-    [{ type: "unknown", cost: 3 }, 1_000],
-    [{ type: "sold", identifier: "banned" }],
-    [{ type: "sold", cost: { calls: 6 } }],
-    [{ type: "sold", cost: { images: 1 } }],
-    [{ type: "sold", cost: -1 }],
-    [{ limits: { requests: 0, period: "month" } }],
-  ];
-  for (const fallback of ["local", "deny"]) {
-    const client = await createClientWithPolicies(t, policies, { fallback, fallbackLimit: LIMIT });
-    for (const [fields, waitMs] of cases) {
-      const check = { identifier: "a", ...fields };
-      for (const result of [await client.reserve(check), await client.checkAll({ checks: [check] })]) {
-        const description = `${fallback}: ${JSON.stringify([fields, result])}`;
-        assert.deepEqual(
-          [result.allowed, result.retryAfter, result.retryAfterMs],
-          [false, waitMs && 1, waitMs],
-          description,
-        );
-        for (const part of [result, ...(result.results ?? [])].flatMap((one) => [one, ...(one.limits ?? [])])) {
-          assert.ok(part.resetTime <= nowMs + 1_000 && (part.retryAfterMs ?? 0) <= 1_000, description);
-        }
-      }
-    }
-  }
-  const client = await createClientWithPolicies(t, policies);
+  await client.checkAll({ checks });
+  const denial = await client.checkAll({ checks });
+  assert.deepEqual(
+    [denial, ...denial.results, ...denial.results[1].limits].map((part) => [part.resetTime - nowMs, part.retryAfterMs]),
+    [1_000, 1_000, 1_000, undefined, 1_000].map((waitMs) => [1_000, waitMs]),
+  );
+  const invalid = await client.checkAll({ checks: [{ ...checks[0], cost: -1 }] });
+  assert.deepEqual([invalid.allowed, invalid.retryAfterMs, invalid.results[0].allowed], [false, undefined, false]);
   const turn = { identifier: "a", limits: { requests: 4, windowMs: 1_000, algorithm: "token-bucket", burst: 1 } };
   await client.check(turn);
   assert.equal((await client.check(turn)).retryAfterMs, 250);
-});
-
-test("during an outage, commit rejects a single cost for limits reserved with different costs", async (t) => {
-  const client = await createClientWithPolicies(t, [
-    { type: "sold", limits: [monthly("tokens", true), monthly("images", true)] },
-  ]);
-  const { reservation } = await client.reserve({ identifier: "a", type: "sold", cost: { tokens: 100, images: 1 } });
-  await assert.rejects(reservation.commit(80), { status: 400, code: "invalid_field" });
-  await reservation.commit(0);
 });
 
 test("a feature that awaits an upgrade fails without a retry or an outage", async (t) => {

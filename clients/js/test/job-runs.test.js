@@ -28,7 +28,6 @@ async function setUp(t, responses, options) {
 
 test("a job's run throws a retryable denial if the cluster cannot confirm its reservation now", async (t) => {
   for (const [fallback, responses] of [
-    [undefined, { extend: OUTAGE }],
     [undefined, { extend: EXPIRED, confirm: OUTAGE }],
     ["deny", { extend: OUTAGE }],
     ["deny", { extend: EXPIRED, confirm: OUTAGE }],

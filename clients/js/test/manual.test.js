@@ -24,8 +24,6 @@ const text = (await Promise.all(PAGES.map(read))).join("\n");
 const SAMPLE =
   /```(?<language>[jt]s)\n(?<code>.*?)```\n(?:.*?```sh\n(?<requests>.*?)```\n)??```text\n(?<output>.*?)```/gs;
 const samples = [...text.matchAll(SAMPLE)].map(({ groups }) => groups);
-/** Patterns for the parts of the output that vary between runs. */
-const PLACEHOLDERS = { number: "\\d+", time: "\\d{4}-\\d\\d-\\d\\dT[\\d:.]{12}Z", id: "[0-9a-f-]{36}" };
 
 test("every code block is a sample that these tests run, its expected output, or a shell command", () => {
   assert.equal(samples.length, text.match(/^ *```[jt]s$/gm).length);
@@ -78,9 +76,6 @@ async function isListening(port) {
 }
 
 function assertOutput(printed, shown) {
-  const pattern = shown
-    .replace(/[.*+?^${}()|[\]\\]/g, "\\$&")
-    .replaceAll("…", ".*")
-    .replace(/<(\w+)>/g, (_, name) => PLACEHOLDERS[name]);
+  const pattern = shown.replace(/[.*+?^${}()|[\]\\]/g, "\\$&").replaceAll("…", ".*");
   assert.match(printed, new RegExp(`^${pattern}$`));
 }

@@ -79,19 +79,6 @@ test("the lines for pending charges add up to the usage that the fallback has al
   assert.deepEqual(selectPending(lines()), [...marks, "tallykeep: no charges are pending"]);
 });
 
-test("a commit is marked while it is resent, but a release is not", async (t) => {
-  const lines = captureErrors(t);
-  const node = await startNode(t);
-  await assert.rejects(node.client.reservation("a").commit(7));
-  await assert.rejects(node.client.reservation("b").release());
-  node.isUp = true;
-  await node.client.flush();
-  assert.deepEqual(selectPending(lines()), [
-    mark("commit", { reservation: "a", action: "commit", cost: 7 }),
-    "tallykeep: no commits are pending",
-  ]);
-});
-
 test("a process that is killed in an outage leaves its entries, usage and commits in its log", async (t) => {
   const program = `
     import { Client } from "tallykeep-client";

@@ -1,6 +1,6 @@
 /**
  * During an outage, the client allows requests locally, and later sends their usage to the cluster for billing. These
- * tests cover the delivery of that usage. reservation.test.js checks the billed totals.
+ * tests cover the delivery of that usage. The scenarios check the billed totals.
  */
 
 import assert from "node:assert/strict";
@@ -13,7 +13,7 @@ import { Client } from "tallykeep-client";
 import { getLimiter } from "../dist/client.js";
 import { stopClock } from "./support/clock.js";
 import { captureErrors } from "./support/console.js";
-import { ALLOWED, deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
+import { deadEndpoint, startFakeNode, json, problem } from "./support/fake.js";
 import { waitFor } from "./support/wait.js";
 
 /** Responds with a 503. `Retry-After` exceeds the client's timeout, so the client gives up instead of retrying. */
@@ -83,35 +83,4 @@ test("a program with undelivered usage exits without waiting, and prints that us
   const options = { cwd: new URL(".", import.meta.url), timeout: 60_000 };
   const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", program], options);
   assert.match(stdout, /^({"type":"t","identifier":"a","cost":1,"time":\d+}\n){2}$/);
-});
-
-test("a callback that throws in an outage is billed only its recorded cost, even if the reserved cost was a number", async (t) => {
-  captureErrors(t);
-  const limits = ["a", "b"].map((name) => ({ name, requests: 100, period: "year", metered: true, soft: true }));
-  const charges = [];
-  const node = await startFakeNode(t, ({ url }, response, body) => {
-    if (url.startsWith("/reserve")) return problem(response, 507, "reservations_full");
-    const sent = JSON.parse(body).charges;
-    charges.push(...(sent ?? []));
-    const results = (sent ?? [{}]).map(() => ({ status: 200, ...ALLOWED }));
-    json(response, 200, { results, policies: [{ type: "cached", limits }] });
-  });
-  const fallbackLimit = { requests: 1_000, windowMs: 60_000 };
-  const client = new Client({ endpoints: [node.endpoint], fallbackLimit, timeoutMs: 60_000 });
-  await client.check({ identifier: "x", type: "cached" });
-  for (const type of ["cached", "unknown"]) {
-    for (const recorded of [undefined, { a: 4 }]) {
-      const { reservation } = await client.reserve({ identifier: "x", type, cost: 80 });
-      if (recorded) reservation.record(recorded);
-      await assert.rejects(
-        reservation.run(() => Promise.reject(new RangeError())),
-        RangeError,
-      );
-    }
-  }
-  await client.flush();
-  assert.deepEqual(
-    charges.map(({ cost }) => cost),
-    [{ a: 4 }, { a: 4 }],
-  );
 });

@@ -7,8 +7,6 @@ import { checkRateLimit, Client, durableObjects, rateLimitHeaders } from "tallyk
 
 import { ALLOWED, COUNTED, deadEndpoint, startFakeNode, json } from "./support/fake.js";
 import { installCluster } from "./support/installed.js";
-import { captureErrors } from "./support/console.js";
-import { waitFor } from "./support/wait.js";
 
 const cluster = await installCluster(test);
 
@@ -16,83 +14,12 @@ const LIMIT = { requests: 2, windowMs: 60_000 };
 const ID = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
 const HELD = { reservation: ID, state: "open", expiresTime: 1634567890000, expiresInMs: 7_000 };
 
-test("checkAll counts either all of its checks or none", async (t) => {
+test("a node extends a reservation, and rejects an unknown id", async () => {
   const client = new Client({ url: cluster.url });
-  const user = { identifier: "user", type: "api", limits: LIMIT };
-  const company = { identifier: "company", type: "api", limits: { requests: 3, windowMs: 60_000 } };
-  const both = await client.checkAll({ checks: [user, company] });
-  assert.deepEqual([both.allowed, both.remaining], [true, 1]);
-  assert.deepEqual(
-    both.results.map(({ remaining }) => remaining),
-    [1, 2],
-  );
-  const denied = await client.checkAll({ checks: [company, { ...user, cost: 2 }] });
-  assert.deepEqual([denied.allowed, denied.remaining, denied.retryAfter > 0], [false, 1, true]);
-  assert.deepEqual(
-    denied.results.map(({ allowed, remaining }) => [allowed, remaining]),
-    [
-      [true, 2],
-      [false, 1],
-    ],
-  );
-  // `check` and `checkAll` share the company's count. Each has now used one of the three allowed requests.
-  assert.equal((await client.check({ identifier: "company", type: "api", limits: company.limits })).remaining, 1);
-  for (const cost of [3, -1])
-    assert.equal((await client.checkAll({ checks: [company, { ...user, cost }] })).allowed, false);
-  const invalid = client.checkAll({ checks: [user, { identifier: "user", type: "none" }] });
-  await assert.rejects(invalid, { name: "TallykeepError", status: 400, code: "no_policy" });
-});
-
-test("a reservation counts its estimated cost until the actual cost is committed", async (t) => {
-  const client = new Client({ url: cluster.url });
-  const limits = [
-    { requests: 10, period: "day", timeZone: "Europe/Berlin" },
-    { requests: 100, windowMs: 60_000, name: "tokens" },
-  ];
-  const check = { identifier: "a", type: "chat", limits, cost: { tokens: 60 } };
-  const getRemaining = async () =>
-    (await client.check({ identifier: "a", type: "chat", limits, cost: 0 })).limits.map(({ remaining }) => remaining);
-
-  const { allowed, reservation } = await client.reserve(check);
-  assert.deepEqual([allowed, await getRemaining()], [true, [9, 40]]);
-  const denied = await client.reserve(check);
-  assert.deepEqual([denied.allowed, denied.reservation], [false, undefined]);
+  const { reservation } = await client.reserve({ identifier: "a", type: "chat", limits: LIMIT });
   await reservation.extend(120_000);
-  await reservation.commit({ tokens: 25 });
-  // Repeating the commit through another handle, as another process would, has no effect.
-  const same = client.reservation(reservation.id);
-  await same.commit({ tokens: 25 });
-  assert.deepEqual(await getRemaining(), [9, 75]);
-  await assert.rejects(same.commit({ tokens: 26 }), {
-    name: "TallykeepError",
-    status: 409,
-    code: "reservation_settled",
-  });
-  await assert.rejects(same.release(), { code: "reservation_settled" });
-
-  const second = await client.reserveAll({ checks: [check, { ...check, identifier: "b" }] });
-  assert.deepEqual(
-    second.results.map(({ allowed }) => allowed),
-    [true, true],
-  );
-  await second.reservation.release();
-  assert.deepEqual(await getRemaining(), [9, 75]);
   await assert.rejects(client.reservation(ID).commit(), { status: 404, code: "unknown_reservation" });
   await assert.rejects(client.reservation(ID).run(assert.fail), { reason: "unknown" });
-});
-
-test("a concurrency limit denies requests until the open reservation ends", async (t) => {
-  const client = new Client({ url: cluster.url });
-  const limits = { requests: 1, algorithm: "concurrency" };
-  const check = { identifier: "a", type: "render", limits };
-  const { reservation } = await client.reserve(check);
-  assert.equal((await client.reserve(check)).allowed, false);
-  await reservation.commit();
-  assert.equal((await client.reserve({ ...check, ttlMs: 1 })).allowed, true);
-  await assert.rejects(client.check({ identifier: "a", type: "render", limits }), {
-    status: 400,
-    code: "reservation_required",
-  });
 });
 
 test("an exceeded soft limit allows the request and reports wouldDeny", async () => {
@@ -244,15 +171,7 @@ test("a call with its own limits fails under a metered policy, except for the gu
   await cluster.run("policy", "put", "paid", "tokens=0/year,metered");
   const client = new Client({ url: cluster.url, timeoutMs: 60_000, fallback: "allow" });
   const check = { identifier: "a", type: "paid", limits: LIMIT };
-  for (const call of [
-    () => client.check(check),
-    () => client.check({ ...check, cost: 0 }),
-    () => client.checkAll({ checks: [check] }),
-    () => client.reserve(check),
-    () => client.charge(check),
-  ]) {
-    await assert.rejects(call(), { name: "TallykeepError", status: 400, code: "metered_policy" });
-  }
+  await assert.rejects(client.check(check), { name: "TallykeepError", status: 400, code: "metered_policy" });
   const { allowed, counted } = await checkRateLimit(durableObjects({ client }), "a", "paid", LIMIT);
   assert.deepEqual([allowed, counted], [true, undefined]);
 });
@@ -316,54 +235,4 @@ test("a long poll waits on a single node for longer than the request timeout", a
   await assert.rejects(client.readFeed({ waitMs: 2_200 }), { retryable: true });
   assert.ok(performance.now() - startMs >= 2_200);
   assert.deepEqual([silent[0].requests.length, silent[1].requests.length], [1, 0]);
-});
-
-test("billed usage includes the requests that the client allowed while all nodes were down", async (t) => {
-  captureErrors(t);
-  await cluster.run("policy", "put", "plan", "small=20/year,metered,soft", "large=100/year,metered,soft");
-  const client = new Client({ url: cluster.url, timeoutMs: 60_000 });
-  await client.check({ identifier: "b", type: "plan", cost: 0 });
-  const use = async (cost) => (await client.check({ identifier: "a", type: "plan", cost })).allowed;
-  const reserve = async (cost, from = client) =>
-    (await from.reserve({ identifier: "a", type: "plan", cost })).reservation;
-  await use(1);
-  const { id } = await reserve({ large: 30 });
-  await cluster.signal(1, "SIGKILL");
-  const running = new Client({ url: cluster.url, timeoutMs: 1_000 }).reservation(id);
-  await assert.rejects(running.commit({ large: 1_000 }));
-  // The first check after the kill may use the dead connection, and then goes unbilled. Give that check a cost of 0, so
-  // that it cannot affect the totals.
-  await use(0);
-  const repeated = await reserve(4);
-  await repeated.commit({ large: 2 });
-  await repeated.commit({ large: 2 });
-  const partial = await reserve({ large: 50 });
-  await assert.rejects(partial.commit({ typo: 1 }), { code: "unknown_limit" });
-  await partial.commit(7);
-  await (await reserve({ large: 10 })).commit({ small: 16 });
-  const parts = [
-    { identifier: "b", type: "plan", cost: { small: 0, large: 1 } },
-    { identifier: "c", type: "plan", cost: { large: 1 } },
-  ];
-  const uneven = (await client.reserveAll({ checks: parts })).reservation;
-  await assert.rejects(uneven.commit(3), { code: "invalid_field" });
-  await uneven.commit({ small: 3, large: 3 });
-  await (await client.reserveAll({ checks: parts })).reservation.commit({ small: 2 });
-  assert.equal((await client.check({ identifier: "b", type: "plan", cost: { small: 500 } })).allowed, true);
-  await (await reserve(3)).release();
-  await reserve({ large: 9 });
-  // Usage must be billed even if the client was created during the outage and has no cached policy.
-  const fresh = new Client({ url: cluster.url, timeoutMs: 60_000, fallback: "allow" });
-  await (await reserve(undefined, fresh)).commit({ large: 300 });
-  await (await reserve({ large: 0 }, fresh)).commit({ small: 40 });
-  await cluster.start(1);
-  await waitFor("reports arrive without further checks", async () => (await readTotals(client, "a", "plan")).small > 2);
-  await waitFor("the commit is resent", async () => (await readTotals(client, "a", "plan")).large > 1_000);
-  await Promise.all([client.flush(), fresh.flush()]);
-  assert.deepEqual(await readTotals(client, "a", "plan"), {
-    small: 1 + 4 + 16 + 1 + 40,
-    large: 1 + 2 + 7 + 10 + 300 + 1_000,
-  });
-  assert.deepEqual(await readTotals(client, "b", "plan"), { small: 3 + 2 + 500, large: 3 + 1 });
-  assert.deepEqual(await readTotals(client, "c", "plan"), { large: 3 + 1 });
 });

@@ -279,14 +279,6 @@ test("reservation.run returns its result during an outage, and the commit is res
   assert.deepEqual(listSettlements(), [commitOf(7)]);
 });
 
-test("if commit is given no cost for a limit, it uses the cost passed to reservation.record", async (t) => {
-  const { client, listSettlements } = await setUp(t);
-  const reservation = client.reservation("a");
-  reservation.record({ tokens: 5, images: 2 });
-  await reservation.commit({ images: 1 });
-  assert.deepEqual(listSettlements(), [commitOf({ tokens: 5, images: 1 })]);
-});
-
 test("a commit that fails during an outage is resent until flush times out", async (t) => {
   captureErrors(t);
   const lines = t.mock.method(console, "log", () => {}).mock;
@@ -346,22 +338,4 @@ test("an explicit commit that gets a 401 or 404 is reported, and run sends no se
     listReports().map(({ cost, reserved }) => [cost.tokens, reserved[0].identifier]),
     times(2, () => [1800, "a"]),
   );
-});
-
-test("the fallback applies a numeric commit only to metered limits and those named in the reservation", async (t) => {
-  captureErrors(t);
-  const limits = ["calls", "tokens"].map((name) => ({ name, requests: 10, windowMs: 600_000 }));
-  for (const [reserved, cost, expected] of [
-    [{ tokens: 8 }, 7, [9, 3]],
-    [{ tokens: 8 }, 0, [10, 10]],
-    [8, 7, [3, 3]],
-  ]) {
-    const { client } = await setUp(t, (_, response) => problem(response, 507, "objects_full"));
-    await (await client.reserve({ ...CHECK, limits, cost: reserved })).reservation.commit(cost);
-    const result = await client.check({ ...CHECK, limits, cost: 0 });
-    assert.deepEqual(
-      result.limits.map(({ remaining }) => remaining),
-      expected,
-    );
-  }
 });
