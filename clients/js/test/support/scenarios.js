@@ -34,6 +34,7 @@ async function runStep(step, run) {
     throw mismatch(`threw ${error}`, error);
   }
   if (step.error !== undefined) throw mismatch("did not throw");
+  result?.periods?.sort((a, b) => a.limit.localeCompare(b.limit));
   if (step.expect !== undefined && !matches(result, step.expect)) throw mismatch(`returned ${JSON.stringify(result)}`);
   if (step.as !== undefined) run.reservations[step.as] = result.reservation;
 }
@@ -45,7 +46,7 @@ async function perform({ call, on, args = {}, steps = [] }, run) {
   if (call === "finish") return run.reservations[on].run(() => runSteps(steps, run));
   if (on !== undefined) return useReservation(run.reservations[on], call, args);
   if (call === "loseLeader") return loseLeader(args, steps, run);
-  const { idempotencyKey, checks, ...fields } = args;
+  const { idempotencyKey, checks, ...fields } = JSON.parse(JSON.stringify(args).replaceAll("$", identifier));
   const key = idempotencyKey === undefined ? {} : { idempotencyKey: identifier + idempotencyKey };
   if (call === "log") return client.log({ userId: identifier, ...fields }, key);
   if (call === "query") return client.query({ userId: identifier, ...fields });
