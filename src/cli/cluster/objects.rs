@@ -237,7 +237,9 @@ impl Context {
             errln!("tallykeep: node {node} did not respond, so its denials are missing");
         }
         let text = match self.as_json {
-            true => to_json(&serde_json::json!({"sinceTime": since_time, "limiters": limiters})) + "\n",
+            true => {
+                to_json(&serde_json::json!({"sinceTime": since_time, "limiters": limiters})) + "\n"
+            }
             false => format_top_limiters(since_time, &limiters),
         };
         terminal::print(text.as_bytes())?;

@@ -73,12 +73,7 @@ pub(crate) async fn show_activity(State(api): ApiState, query: TopParameters) ->
     }
     nodes.sort_by_key(|one| one.node);
     let limiters = api::TopLimiter::merge(limiters, limit);
-    Ok(json_response(&api::Activity {
-        nodes,
-        missing_nodes,
-        since_time,
-        limiters,
-    }))
+    Ok(json_response(&api::Activity { nodes, missing_nodes, since_time, limiters }))
 }
 
 /// Calls all other members. Returns the replies with their senders' ids, and the ids of those that sent none in time.
