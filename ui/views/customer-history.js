@@ -101,9 +101,17 @@ function describeStatement(statement) {
   ];
 }
 
+/** The usage log repeats each cap in `overrides`, where it would read as an override of its own. */
+function omitRepeatedCaps(terms) {
+  const { overrides = {}, caps = {} } = terms;
+  const isSet = ([field, value]) => value !== null && field !== "expiresTime";
+  const entries = Object.entries(overrides).map(([key, one]) => [key, key in caps ? { ...one, overage: null } : one]);
+  return { ...terms, overrides: Object.fromEntries(entries.filter(([, one]) => Object.entries(one).some(isSet))) };
+}
+
 /** Lists only the terms that have changed. */
 function describeTermsChange({ before, after }) {
-  const [old, current] = [before, after].map(describeTerms);
+  const [old, current] = [before, after].map(omitRepeatedCaps).map(describeTerms);
   const without = (lines, others) => lines.filter((line) => !others.includes(line));
   return [...without(current, old), ...without(old, current).map((line) => `No longer: ${line}`)];
 }

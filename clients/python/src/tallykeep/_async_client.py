@@ -426,7 +426,7 @@ class AsyncClient:
         """Returns an identifier's ``plan``, ``pendingPlan``, ``overrides``, ``block`` and
         ``billingPeriod``, and the ``limits`` that result from them. Its spending caps, if any, are
         in ``caps``, such as ``{"tokens": {"overage": 1500, "expiresTime": None}}``. An ``overage``
-        can be ``"unlimited"``, and is repeated in ``overrides``.
+        can be ``"unlimited"``.
         """
         return await self._session.execute(_api.get_terms(identifier, type))
 
