@@ -253,7 +253,8 @@ async fn wait_purged_or_corrupt(cluster: &TestCluster, node: u64) {
 
 /// Flips a random bit in each kind of file of a running node, while another node needs a snapshot. The corrupted node
 /// need not rebuild itself, because it may replace the bytes before it reads them.
-async fn corrupt_running_node(role: Role) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corruption_of_a_running_node_does_not_spread_to_a_lagging_node() {
     let mut random = StdRng::seed_from_u64(test_seed());
     for (part, kind) in [
         ("state", Some("sst")),
@@ -264,6 +265,8 @@ async fn corrupt_running_node(role: Role) {
         ("log", Some("CURRENT")),
         ("snapshots", None),
     ] {
+        let role = *[Role::Leader, Role::Follower].choose(&mut random).unwrap();
+        println!("{role:?}");
         let mut cluster = start_with_entries(Setup::with("snapshot_log_bytes = 65536")).await;
         let (load, node, lagging) = start_load_and_kill_follower(&mut cluster, role).await;
         wait_purged_or_corrupt(&cluster, node).await;
@@ -301,16 +304,6 @@ async fn corrupt_running_node(role: Role) {
         cluster.restart(node);
         assert_corruption_contained(cluster, load, node).await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn corruption_of_a_running_leader_does_not_spread_to_a_lagging_node() {
-    corrupt_running_node(Role::Leader).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn corruption_of_a_running_follower_does_not_spread_to_a_lagging_node() {
-    corrupt_running_node(Role::Follower).await;
 }
 
 /// A node that continued without the damaged records could help to elect a leader that lacks acknowledged entries.

@@ -64,6 +64,7 @@ test("a customer's page explains a denial by a cap, and changes or removes the c
     await table("Timeline").getByText(`${title}: ${logged}, until removed`, { exact: true }).waitFor();
   }
   await setTerm("Cap of tokens", "Overage cap", "unlimited", "no overage cap");
+  assert.equal(await table("Timeline").getByText("Override of tokens").count(), 0);
   assert.equal(await page.getByText("Denied.", { exact: true }).count(), 0);
   await setTerm("Override of tokens", "Amount", "900", "900");
   await setTerm("Cap of tokens", "Overage cap", "200", "overage capped at 200");

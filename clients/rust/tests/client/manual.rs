@@ -44,8 +44,8 @@ fn code_samples_match_the_example_files() {
         let file = directory.join(format!("{example}.rs"));
         assert_eq!(*code, std::fs::read_to_string(&file).unwrap(), "{}", file.display());
     }
-    // `start` is shown twice. `flood` and `seller` belong to tests, so they are not shown.
-    assert_eq!(std::fs::read_dir(directory).unwrap().count(), EXAMPLES.len() - 1 + 2);
+    // `start` is shown twice. `driver`, `flood` and `seller` belong to tests, so they are not shown.
+    assert_eq!(std::fs::read_dir(directory).unwrap().count(), EXAMPLES.len() - 1 + 3);
     // Only blocks tagged `rust` are samples. Fail on an unexpected tag such as `rs`, which would hide one.
     for tag in pages.lines().filter_map(|line| line.strip_prefix("```")) {
         assert!(["", "rust", "text", "toml"].contains(&tag), "{tag}");
