@@ -85,6 +85,7 @@ def make_random_calls(outage, rng):
         chosen = [
             choose_check(rng) for _ in range(rng.randint(1, 3) if call.endswith("All") else 1)
         ]
+        chosen += chosen[:1] * (rng.random() < 0.2)
         checks = [check for check, _ in chosen]
         arguments = {"checks": checks} if call.endswith("All") else checks[0]
         if call.startswith("reserve"):

@@ -117,8 +117,12 @@ export class LocalCounts {
     );
     const all = claims.flat();
     const waitsMs = new Map(all.map((claim, index) => [claim, computeWaitMs(claim, all.slice(0, index), nowMs)]));
-    if (all.every((claim) => waitsMs.get(claim) === 0)) for (const claim of all) add(claim, claim.cost, nowMs);
-    const results = claims.map((some) => some.map((claim) => toLimitResult(claim, waitsMs.get(claim)!, nowMs)));
+    const isAllowed = all.every((claim) => waitsMs.get(claim) === 0);
+    const decide = (claim: Claim) => {
+      if (isAllowed) add(claim, claim.cost, nowMs);
+      return toLimitResult(claim, waitsMs.get(claim)!, nowMs);
+    };
+    const results = claims.map((some) => some.map(decide));
     const snapshots = all.map(({ count }) => count && { ...count });
     // Remove the counters that stayed empty, so that a check that counted nothing uses no memory.
     for (const { check } of checks) this.#own.prune(this.#hashIdentifier(check), nowMs);
