@@ -185,6 +185,11 @@ for (const isCached of [false, true]) {
       waitFor(`node ${id}: ${condition}`, () => run(`origin === "${cluster.endpoint(id)}" && Boolean(${condition})`));
     const waitForPrompt = (id) =>
       waitUntil(id, `document.querySelector("dialog") && !sessionStorage["tallykeep-token"]`);
+    // A script that navigates can fail, because its page may be gone before it returns.
+    async function go(offset) {
+      const { currentIndex, entries } = await session.send("Page.getNavigationHistory");
+      await session.send("Page.navigateToHistoryEntry", { entryId: entries[currentIndex + offset].id });
+    }
     async function signIn(id) {
       await waitForPrompt(id);
       await run(`document.querySelector("[name=token]").value = "${operator}"`);
@@ -196,11 +201,11 @@ for (const isCached of [false, true]) {
     await run("window.isOriginal = true");
     await page.getByText(new URL(cluster.endpoint(2)).host).click();
     await signIn(2);
-    await run("history.back()");
+    await go(-1);
     await signIn(1);
     assert.equal(await run("window.isOriginal === true"), isCached);
     await run(`document.getElementById("sign-out").click()`);
-    await run("history.forward()");
+    await go(1);
     await waitForPrompt(2);
     assert.deepEqual(page.violations, []);
   });
