@@ -59,12 +59,14 @@ pub(crate) struct Entries<'a> {
 fn split_entries(body: &[u8]) -> Result<Entries<'_>> {
     let source = Source::new(body);
     let text = source.text().as_bytes();
+    let members = text.trim_ascii_start().strip_prefix(b"{").unwrap_or_default().trim_ascii_start();
+    let are_entries_first = members.starts_with(b"\"entries\"");
     let (items, keys, is_batch) = match text.trim_ascii_start() {
         [b'[', ..] => (api::parse_value::<Items<'_, (), EVENTS_MAX>>(text)?.0, None, false),
-        [b'{', rest @ ..] if !rest.trim_ascii_start().starts_with(b"\"entries\"") => {
+        [b'{', ..] if !are_entries_first && !members.starts_with(b"\"idempotencyKeys\"") => {
             (parse_ndjson(text)?, None, false)
         }
-        _ if let Some(batch) = api::parse_exact::<LogBatch>(text) => {
+        _ if are_entries_first && let Some(batch) = api::parse_exact::<LogBatch>(text) => {
             let items = source.split_first_array();
             return Ok(Entries { items, keys: batch.idempotency_keys, is_batch: true });
         }
@@ -116,6 +118,14 @@ mod tests {
     use tallykeep_api_types::{CheckBatch, parse_strict};
 
     use super::*;
+
+    #[test]
+    fn keys_of_a_log_batch_may_precede_its_entries() {
+        let body = br#"{ "idempotencyKeys":["k"],"entries":[{"type":"t","action":"a"}]}"#;
+        let Entries { items, keys, is_batch } = split_entries(body).unwrap();
+        assert_eq!(items[0].bytes(), br#"{"type":"t","action":"a"}"#);
+        assert_eq!((keys, is_batch), (Some(vec!["k".to_owned()]), true));
+    }
 
     #[test]
     fn invalid_utf8_in_one_batch_item_does_not_affect_the_others() {
