@@ -88,7 +88,7 @@ pub const OBJECTS_LIMIT_MAX: usize = 1000;
 pub const USAGE_LIMIT_MAX: usize = 1000;
 /// Maximum `limit` of `/admin/activity`.
 pub const TOP_LIMIT_MAX: usize = 100;
-/// The default `limit` of these routes.
+/// The default `limit` of `/admin/activity`.
 pub const TOP_LIMIT_DEFAULT: usize = 20;
 
 // --- clients' connections ---------------------------------------------------------------------

@@ -42,7 +42,7 @@ QUICK_FAULTS = (
 
 DESCRIPTION = """\
 Starts three voters and a standby, injects one fault after the other, and checks every response that
-clients got meanwhile. Without options: each fault once, about 15 minutes."""
+clients got meanwhile. Without options: each fault once."""
 EPILOG = """\
 Each node runs in a network namespace of its own, and a program forwards their packets, and loses,
 delays or blocks them. A round trip between the standby and a voter takes 80 ms.
