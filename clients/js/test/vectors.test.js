@@ -134,7 +134,8 @@ test("fractional costs are rounded up and invalid costs are denied, with or with
     const client = new Client({ ...connection, fallback, timeoutMs: 60_000 });
     for (const [index, { cost, counts }] of cases.entries()) {
       const description = `${fallback}: ${JSON.stringify(cost)}`;
-      const exceedsLimit = typeof cost === "number" && cost > limit.requests && cost <= Number.MAX_SAFE_INTEGER;
+      const amount = cost.tokens ?? cost;
+      const exceedsLimit = typeof amount === "number" && amount > limit.requests && amount <= Number.MAX_SAFE_INTEGER;
       assert.equal(
         (await client.check({ identifier: `${index}`, type: "api", limits: limit, cost })).allowed,
         counts !== null || (fallback === "allow" && exceedsLimit),
