@@ -91,7 +91,7 @@ codes! {
     GrantExists = 409, "grant_exists", "a grant with this id exists with a different limit or amount";
     GrantsFull = 409, "grants_full", "the identifier has the maximum number of grants, or of credits, for this limit";
     ImportConflict = 409, "import_conflict", "a different entry with this id and timestamp exists";
-    ImportOrder = 409, "import_order", "the entry's day has later entries, and no room for another sorted run",
+    ImportOrder = 409, "import_order", "the entry's day has later entries, and accepts no more imports of earlier ones",
         "the entry's day has later entries, and a day may have only 256 sorted runs. Today's last run is reserved for after \
          midnight UTC: import the rest of today together then";
     LegalHoldExists = 409, "legal_hold_exists", "a legal hold with this name protects entries that the new one would not",

@@ -61,7 +61,7 @@ impl Cursor {
         let of_a_day = matches!(scope, Scope::Namespace(_));
         if cursor.query != query || cursor.position.day.is_some() != of_a_day {
             return Err(bad_cursor(
-                "cursor belongs to a query with a different scope, filters or order",
+                "cursor belongs to another release, or to a query with a different scope, filters or order",
             ));
         }
         Ok(cursor)
