@@ -121,7 +121,7 @@ def test_wrong_plan_is_repaired_from_the_usage_log(machine):
 
     # The example's setup has stored three other plans.
     *_, wrong = read_changes(machine, "plan", "models", count=5)
-    tokens = wrong["before"]["limits"]["tokens"]["requests"]
+    tokens = wrong["before"]["tokens"]["requests"]
     machine.run(f"tallykeep plans put models team tokens={tokens}")
     repair_overage(machine, "dart")
     assert read_bill(machine, "dart") == (500, 0, 0)
