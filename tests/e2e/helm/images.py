@@ -21,11 +21,11 @@ def build_all(folder: Path) -> list[Path]:
     """Builds the pause image and the old and new tallykeep images, and returns their tar files.
 
     The new image contains the binary under test. The old image contains TALLYKEEP_OLD_BIN if that
-    is set. Otherwise it contains the binary under test, restricted to version 4 of the Raft command
+    is set. Otherwise it contains the binary under test, restricted to version 5 of the Raft command
     format, so that the upgrade still has to activate a newer version."""
     assert OLD_TAG != NEW_TAG, "the page must upgrade to another version"
     folder.mkdir()
-    older = [] if OLD_BIN else ["--config.env=TALLYKEEP__VERSION_MAX=4"]
+    older = [] if OLD_BIN else ["--config.env=TALLYKEEP__VERSION_MAX=5"]
     return [
         build_pause(folder / "pause"),
         build_tallykeep(folder / "old", OLD_BIN or TALLYKEEP, OLD_TAG, *older),

@@ -53,7 +53,7 @@ def test_chart_label_is_valid_with_the_version_that_flux_sets(tmp_path: Path, su
     (package,) = tmp_path.iterdir()
     text = run("helm", "template", package, "--values=-", stdin=json.dumps(REQUIRED).encode())
     (label,) = set(re.findall(r"(?m)^ +helm.sh/chart: (.*)", text))
-    assert re.fullmatch(r"tallykeep-0\.6\.0_\w{1,47}", label)
+    assert re.fullmatch(r"tallykeep-0\.7\.0_\w{1,47}", label)
 
 
 def test_pods_listen_at_ipv4_and_ipv6_addresses() -> None:
