@@ -1,6 +1,6 @@
 //! Finds the audit shards whose entries are due to expire.
 //!
-//! Shards of all bindings share one range of alarms, ordered by their oldest entries. Each retention has a [`Sweep`] over that
+//! Shards of all bindings share one range of alarms, ordered by their oldest entries. Each retention has a `Sweep` over that
 //! range. A short retention meets the alarms of longer ones, which are not due. It passes each of them once, and stores a cursor
 //! behind them. While all bindings have the same retention, no cursor is stored.
 
