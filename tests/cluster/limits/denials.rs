@@ -32,7 +32,8 @@ async fn denials_of_customers_outlast_a_flood_and_a_restart_and_the_flood_is_cou
     cluster.command_ok("policy put api hour=1/1h").await;
     cluster.command_ok("policy put ip 0/1h").await;
     let name = |prefix: &str, count| Vec::from_iter((0..count).map(|it| format!("{prefix}{it}")));
-    send_checks(cluster.api(), "ip", &name("10.0.0.", 8_000), 1).await;
+    // Long names spend the budget on few sums, which an unoptimised node can store in the time that a stop allows.
+    send_checks(cluster.api(), "ip", &name(&"f".repeat(250), 2_000), 1).await;
     send_checks(cluster.api(), "api", &name("customer-", 100), 3).await;
     cluster.terminate(1).await;
     cluster.start_node(1).await;
@@ -43,7 +44,7 @@ async fn denials_of_customers_outlast_a_flood_and_a_restart_and_the_flood_is_cou
     assert_eq!((&customers["sum"], customers.get("denialsLeftOut")), (&json!(200), None));
     let flood = count_denials(api, json!({"type": "ip", "action": "denied"})).await;
     let [stored, left_out] = ["sum", "denialsLeftOut"].map(|it| flood[it].as_u64().unwrap());
-    assert_eq!(stored + left_out, 8_000);
+    assert_eq!(stored + left_out, 2_000);
 
     let listed = api.get_json(1, "/admin/denials?identifier=customer-7").await;
     let fields = ["name", "limit", "reason", "count"].map(|it| listed["denials"][0][it].clone());
