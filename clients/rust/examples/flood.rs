@@ -43,7 +43,6 @@ async fn main() -> Result<()> {
     let rounds: Vec<_> = rounds.join_all().await.into_iter().collect::<Result<_>>()?;
     let report = json!({
         "passed": attacks.iter().filter(|one| one.allowed).count(),
-        "overflowed": attacks.iter().any(|one| !one.counted),
         "served": rounds.iter().filter(|is_served| **is_served).count(),
     });
     client.flush().await;

@@ -30,7 +30,6 @@ for (let round = 0; round < 60; round++) {
 const decisions = await Promise.all(attacks);
 const report = {
   passed: decisions.filter(({ allowed }) => allowed).length,
-  overflowed: decisions.some(({ counted }) => !counted),
   served: (await Promise.all(rounds)).filter(Boolean).length,
 };
 await client.close();

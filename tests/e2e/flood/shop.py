@@ -2,8 +2,8 @@
 
 The argument also names the customer, and `TALLYKEEP_URL` names the cluster. In each of 60 rounds,
 an attacker logs in 150 times, a visitor logs in once, and the customer buys 10 credits and spends
-4. The program prints JSON with the number of the attacker's logins that `passed`, whether they
-`overflowed` their queue, and the number of rounds in which the cluster `served` everyone else."""
+4. The program prints JSON with the number of the attacker's logins that `passed`, and the number
+of rounds in which the cluster `served` everyone else."""
 
 import asyncio
 import json
@@ -15,7 +15,7 @@ from tallykeep import AsyncClient, Check, Client
 NAME = sys.argv[1]
 IS_BLOCKING = NAME == "threads"
 client = Client() if IS_BLOCKING else AsyncClient()
-# The attacker has its own threads, which suffice to overflow the queue. It is slower with them.
+# The attacker has its own threads, so that it cannot occupy those of the others. They slow it down.
 own_threads, attacker_threads = ThreadPoolExecutor(60), ThreadPoolExecutor(1_200)
 ATTACKS_PER_ROUND = 40 if IS_BLOCKING else 150
 
@@ -52,7 +52,6 @@ async def main():
     decisions = await asyncio.gather(*attacks)
     report = {
         "passed": sum(one.allowed for one in decisions),
-        "overflowed": any(not one.counted for one in decisions),
         "served": sum(await asyncio.gather(*rounds)),
     }
     await call(client.close)

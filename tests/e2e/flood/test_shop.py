@@ -17,7 +17,7 @@ from tallykeep_testing.installed import installed_cluster
 HERE = Path(__file__).parent
 LIMIT = 20
 ROUNDS = 60
-# At this distance, no client can send the attacker's logins as fast as they arrive.
+# At this distance, a client keeps up with the attacker's logins only if it sends them in batches.
 ROUND_TRIP_S = 0.15
 SHOPS = {
     "js": ["node", HERE / "shop.mjs"],
@@ -43,12 +43,10 @@ async def run_shop(cluster, client):
 
 
 @pytest.mark.parametrize("client", SHOPS)
-def test_attacker_gets_at_most_twice_its_limit_while_others_are_served_and_billed_exactly(client):
+def test_attacker_gets_exactly_its_limit_while_others_are_served_and_billed_exactly(client):
     with installed_cluster(3) as cluster:
         report, usage = asyncio.run(run_shop(cluster, client))
-    # The fallback decides the logins that overflow their queue, and allows one further limit.
-    assert LIMIT <= report.pop("passed") <= 2 * LIMIT
-    assert report == {"overflowed": True, "served": ROUNDS}
+    assert report == {"passed": LIMIT, "served": ROUNDS}
     periods = list(csv.DictReader(usage.splitlines()))
     bill = [sum(int(one[name]) for one in periods) for name in ("granted", "total", "overage")]
     assert bill == [10 * ROUNDS, 4 * ROUNDS, 0]
