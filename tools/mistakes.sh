@@ -25,6 +25,6 @@ plant() {
 
 run_tests ""
 plant "a new field in a row" values src/machine/lib.rs 's/^struct Registers {/& added: Option<u64>,/'
-plant "a new field without a version" values src/machine/description.rs 's/limit.overage.is_some()/false/'
+plant "a new field without a version" values src/machine/description.rs 's/ entry.is_some()/ false/'
 plant "a changed billing rule" logs src/machine/limits/billing/meter.rs 's/= amount.min(paid.overage);/= amount.saturating_sub(paid.credits).min(paid.overage);/'
 plant "a changed constant" definitions src/machine/format.rs 's/const TERMS_MAX: u64 = /&2 * /'
