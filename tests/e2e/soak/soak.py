@@ -11,6 +11,7 @@ import re
 import subprocess
 import tempfile
 import threading
+import time
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
 from statistics import median
@@ -35,9 +36,11 @@ SETTINGS = {
     "TALLYKEEP__STORAGE__LIMITER_CACHE_BYTES": str(MIB),
     "TALLYKEEP__SNAPSHOT_LOG_BYTES": str(4 * MIB),
 }
-MEMORY, DISK, FILES, CPU = "memory (MiB)", "disk (MiB)", "open files", "CPU per request (µs)"
+# The load costs this process the same in every round, so a node's CPU time relative to it does not
+# depend on the changing speed of a shared machine.
+MEMORY, DISK, FILES, CPU = "memory (MiB)", "disk (MiB)", "open files", "CPU (% of the load's)"
 # A quantity that grows steadily from zero would be 1.67 times as large in the last third. The
-# bounds leave room for the cycles of compaction, and for the changing speed of a shared machine.
+# bounds leave room for the cycles of compaction.
 GROWTH_MAX = {MEMORY: 1.1, DISK: 1.2, FILES: 1.2, CPU: 1.3}
 
 
@@ -68,7 +71,7 @@ class Soak:
         cluster.add_standby()
         self.samples = {id: [] for id in cluster.ids}
         self.cpu_meters = {id: CpuMeter([cluster.read_pid(id)]) for id in cluster.ids}
-        self.last_totals = dict.fromkeys(cluster.ids, (0, 0))
+        self.last_totals = dict.fromkeys(cluster.ids, (0, time.process_time(), 0))
 
     def connect(self, endpoint):
         return Connection(self.cluster, endpoint, self.token)
@@ -78,16 +81,17 @@ class Soak:
             with contextlib.closing(self.connect(endpoint)) as node:
                 metrics = read_metrics(node)
             cpu_s, *_ = self.cpu_meters[id].elapsed_s()
+            load_cpu_s = time.process_time()
             requests = sum(caller.requests for caller in self.callers)
-            last_cpu_s, last_requests = self.last_totals[id]
+            last_cpu_s, last_load_cpu_s, last_requests = self.last_totals[id]
             if requests == last_requests:
                 raise Failure("no request has succeeded in a whole round")
-            self.last_totals[id] = cpu_s, requests
+            self.last_totals[id] = cpu_s, load_cpu_s, requests
             sample = {
                 MEMORY: measure_memory_mib(self.cluster.read_pid(id)),
                 DISK: measure_disk_mib(self.cluster.folder / f"{id}/lib/data"),
                 FILES: metrics["process_open_fds"],
-                CPU: 1e6 * (cpu_s - last_cpu_s) / (requests - last_requests),
+                CPU: 100 * (cpu_s - last_cpu_s) / (load_cpu_s - last_load_cpu_s),
             }
             self.samples[id].append(sample)
         rows = {name: n for name, n in metrics.items() if name.startswith("tallykeep_state_rows")}
