@@ -49,11 +49,11 @@ def test_chart_manifests_are_valid_and_meet_restricted_pod_security(
 
 @pytest.mark.parametrize("suffix", ["0123456789ab", "0" * 46 + ".1"], ids=["digest", "long"])
 def test_chart_label_is_valid_with_the_version_that_flux_sets(tmp_path: Path, suffix: str) -> None:
-    run("helm", "package", CHART, f"--version=0.7.0+{suffix}", f"--destination={tmp_path}")
+    run("helm", "package", CHART, f"--version=1.2.3+{suffix}", f"--destination={tmp_path}")
     (package,) = tmp_path.iterdir()
     text = run("helm", "template", package, "--values=-", stdin=json.dumps(REQUIRED).encode())
     (label,) = set(re.findall(r"(?m)^ +helm.sh/chart: (.*)", text))
-    assert re.fullmatch(r"tallykeep-0\.7\.0_\w{1,47}", label)
+    assert re.fullmatch(r"tallykeep-1\.2\.3_\w{1,47}", label)
 
 
 def test_pods_listen_at_ipv4_and_ipv6_addresses() -> None:
